@@ -281,7 +281,7 @@ def _old_names() -> dict[str, dict[str, str]]:
 
 
 def _add_old_names(module: ModuleType) -> None:
-    """Give a module that was just loaded its old names. They are resolved on first use, so imports stay as they are."""
+    """Make a module's old names available after it is loaded. They are resolved on first use, which avoids imports."""
     space, lazy = vars(module), {}
     for name, target in _old_names()[module.__name__].items():
         owner, dot, member = name.partition(".")
@@ -345,7 +345,7 @@ class _WithOldNames(SourceFileLoader):
 
 
 class _Alias(Loader):
-    """Imports an old name as the very module that has the current name, so that classes keep their identity."""
+    """An import loader that maps an old module name to the current module, so that classes keep their identity."""
 
     def __init__(self, current: str) -> None:
         self._current = current
@@ -400,7 +400,7 @@ def find_users_package(name: str) -> ModuleSpec | None:
 
 
 def find_module(name: str) -> ModuleSpec | None:
-    """Do what `importlib.util.find_spec` does, but do not count fedsim's aliases for `OLD_PACKAGES`."""
+    """Like `importlib.util.find_spec`, but ignore fedsim's aliases for the packages `strategies` and `clients`."""
     return find_users_package(name) if name in OLD_PACKAGES else find_spec(name)
 
 

@@ -22,6 +22,6 @@ EARLY = {
 
 
 def set_early() -> None:
-    """Set the `EARLY` variables. Call this before any computation and before importing Flower."""
+    """Set the `EARLY` variables that are not set yet. Call this before any computation and before importing Flower."""
     for name, value in EARLY.items():
         os.environ.setdefault(name, value)

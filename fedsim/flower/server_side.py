@@ -41,7 +41,7 @@ STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The name suffixes of arrays that are averaged over the participants instead of being passed to the rule."""
 EXAMPLES = "num-examples"
 SETTLED_S, PAUSE_S = 3.0, 0.1
-"""Stop waiting for nodes after this many seconds without a new connection; and the polling interval."""
+"""Seconds without a new connection after which the wait for nodes ends, and seconds between polls."""
 
 
 def strategy(
@@ -108,7 +108,7 @@ def strategy(
             f"strategy: {called} needs the number of local steps, which a ClientApp does not report; use `fedsim run`"
         )
     if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
-        raise ScenarioError("strategy.weights: examples: give num_examples, one number for each client")
+        raise ScenarioError("strategy.weights: 'examples' requires num_examples, with one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
     process = found.participation.process(World(seed, num_clients))
     weights, is_bernoulli = objective_weights(rule.weights, examples), is_independent_bernoulli(found.participation)
@@ -146,7 +146,7 @@ class ServerSide(RuleStrategy):
         self._node: Node | None = None
 
     def summary(self) -> None:
-        """Log which rule this is."""
+        """Log the rule's name and the number of clients."""
         log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
 
     def _select_connected(self, round: int) -> Ids:

@@ -13,7 +13,7 @@ from fedsim.plugins.reference import PluginRef
 
 
 def find_optional_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
-    """Return the optional arguments that a `train` method asks for. `unbound` means that it still takes `self`."""
+    """Return the optional arguments that a `train` method declares. `unbound` means that it still takes `self`."""
     # The required arguments are passed by position, so they may have any name.
     names = [*inspect.signature(train).parameters]
     further = names[len(ARGUMENTS) + unbound :]

@@ -71,7 +71,7 @@ def drop_cached_items(dataset: Any) -> None:
 
 @contextmanager
 def counted_together() -> Iterator[None]:
-    """Add up the sizes announced inside this block, such as those of one dataset per client."""
+    """Add up the sizes passed to `warn_if_large` inside this block, for example for one dataset per client."""
     token = _planned.set([0])
     try:
         yield

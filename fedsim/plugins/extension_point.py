@@ -5,8 +5,8 @@ A scenario key accepts plugins if its type names an extension point:
     AnyStrategy = Annotated[Any, OneOf("name", catalogue, ExtensionPoint("fedsim.strategies", WHAT, config))]
 
 `config` turns a resolved reference (`PluginRef`) into a frozen dataclass whose fields are the key and the plugin's
-options, usually by calling `made`. If the plugin is unsuitable, it raises `InvalidPluginError`. Validation, hashing,
-`--set`, sweeps, the schema, and sending the code to other machines then work as they do for a built-in.
+options, usually with `build_plugin_config`. If the plugin is unsuitable, it raises `InvalidPluginError`.
+Validation, hashing, `--set`, sweeps, the schema, and sending the code to other machines then work as for a built-in.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class PluginOption:
     annotation: Any
     default: Any = field(default_factory=lambda: MISSING)  # a plain MISSING default would make this field required
     loose: bool = False
-    """Whether it goes to `**kwargs`, which receives the keys that the section itself does not have."""
+    """Whether the option is passed through `**kwargs`, which receives the section's unknown keys."""
 
 
 class PluginConfig:
@@ -343,10 +343,10 @@ def _resolve_type_hints(target: Any) -> dict[str, Any]:
     except TypeError:
         return {}
     except UNREADABLE:
-        return _one_by_one(whose)
+        return _resolve_annotations_separately(whose)
 
 
-def _one_by_one(whose: Any) -> dict[str, Any]:
+def _resolve_annotations_separately(whose: Any) -> dict[str, Any]:
     """Resolve the annotations of a class or function one at a time, using Any for those that cannot be resolved.
 
     For a class, Any is written back to its annotations, because other code resolves them from the class.
@@ -397,21 +397,23 @@ def _format_default(value: Any) -> Any:
 def _adapt_type_to_yaml(annotation: Any) -> Any:
     """Adapt a type to YAML: a path becomes an input file, and a type that YAML cannot express becomes Any."""
     annotation = {list: list[Any], tuple: tuple[Any, ...], dict: Mapping[str, Any]}.get(annotation, annotation)
-    return _with_inputs(annotation) if _is_supported_option_type(annotation) else Any
+    return _mark_paths_as_inputs(annotation) if _is_supported_option_type(annotation) else Any
 
 
-def _with_inputs(annotation: Any) -> Any:
-    """Return a type with an input file in the place of each path, also in lists and mappings."""
+def _mark_paths_as_inputs(annotation: Any) -> Any:
+    """Return a type in which every path is marked as an input file, also inside lists and mappings."""
     origin, parts = get_origin(annotation), get_args(annotation)
     if annotation is Path:
         return InputPath
     if origin is Annotated:
-        return Annotated[(_with_inputs(parts[0]), *parts[1:])]
+        return Annotated[(_mark_paths_as_inputs(parts[0]), *parts[1:])]
     if origin in (Union, UnionType):  # if a string is accepted too, the value need not be a file
-        return reduce(or_, (NAME_OR_PATH if part is Path and str in parts else _with_inputs(part) for part in parts))
+        return reduce(
+            or_, (NAME_OR_PATH if part is Path and str in parts else _mark_paths_as_inputs(part) for part in parts)
+        )
     if origin in (None, Literal):
         return annotation
-    return (list if origin in LISTS else origin)[tuple(map(_with_inputs, parts))]
+    return (list if origin in LISTS else origin)[tuple(map(_mark_paths_as_inputs, parts))]
 
 
 def _is_supported_option_type(annotation: Any) -> bool:

@@ -34,17 +34,17 @@ def _list_imported_names(node: ast.AST, here: str) -> Iterator[str]:
         yield from (alias.name for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
         start = "." * node.level + (node.module or "")
-        start = _from_top(start, here) if node.level else start
+        start = _resolve_relative_name(start, here) if node.level else start
         yield from ([start] if start != "." else [])
         yield from (f"{start.rstrip('.')}.{alias.name}" for alias in node.names)
     elif isinstance(node, ast.Call):
         name = _find_dynamic_import(node)
         if name.startswith("."):
-            name = _from_top(name, here)
+            name = _resolve_relative_name(name, here)
         yield from ([name] if name.strip(".*") else [])  # a bare `*` would match everything in a script's folder
 
 
-def _from_top(name: str, here: str) -> str:
+def _resolve_relative_name(name: str, here: str) -> str:
     """Resolve a relative name from the top of its folder, keeping one leading dot."""
     rest = name.lstrip(".")
     parts = here.split(".") if here else []

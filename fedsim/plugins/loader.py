@@ -264,7 +264,7 @@ class ModuleFolder:
         return dict(sorted(found.items()))
 
     def _find_local_imports(self, source: Source, dotted: str) -> list[str]:
-        """Return what a module imports of this folder, by dotted names from its top."""
+        """Return the modules of this folder that a module imports, as dotted names relative to the folder."""
         found = []
         for name in find_imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
             first, dot, rest = name.partition(".")
@@ -275,7 +275,7 @@ class ModuleFolder:
         return found
 
     def _list_modules(self, start: str) -> list[str]:
-        """Return all modules whose names begin with a text, and those inside them."""
+        """Return all modules whose names begin with a prefix, including their submodules."""
         package, dot, begins = start.rpartition(".")
         base = os.path.join(self.path, *package.split("."))
         there = os.listdir(base) if os.path.isdir(base) else []
@@ -300,7 +300,7 @@ def _is_importable_elsewhere(first: str) -> bool:
 
 
 def _is_installed(first: str) -> bool:
-    """Return whether a name is Python's or an installed package's."""
+    """Return whether a module name belongs to the standard library or to an installed package."""
     if first in sys.stdlib_module_names:
         return True
     try:

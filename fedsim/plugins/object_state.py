@@ -102,7 +102,7 @@ def is_data(value: Any) -> bool:
 
 
 def is_own(value: Any) -> bool:
-    """Return whether a value's class is written in a file of the user's."""
+    """Return whether a value's class is defined in user code."""
     return not is_library(_get_module_file(type(value).__module__))
 
 

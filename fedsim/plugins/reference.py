@@ -40,9 +40,9 @@ from fedsim.plugins.suggestions import did_you_mean
 OBJECT = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""
 HASHED, SAMPLED = f"{OBJECT}:arrays-", f"{OBJECT}:lazy-"
-"""The prefixes of references to examples, followed by a hash of all of them or of a sample."""
+"""The prefixes of references to in-memory datasets. A hash of all examples, or of a sample, follows the prefix."""
 Hashing = Literal["all", "sample", "none"]
-"""How many of the examples in an object are read to identify it."""
+"""How many examples of a dataset object are read to compute its hash."""
 
 
 class PythonObject:
@@ -64,7 +64,7 @@ class ObjectText(str):
 
     @classmethod
     def of(cls, text: str, target: Any) -> ObjectText:
-        """Return the text with its object."""
+        """Create a reference string that carries a Python object."""
         made = cls(text)
         made.target = target
         return made
@@ -103,17 +103,17 @@ class PluginRef:
 
     @property
     def hashed(self) -> bool:
-        """Whether its source or contents are part of the run's hash."""
+        """Whether the plugin's source or contents are part of the run's hash."""
         return self.content or not self.needed
 
     @property
     def needed(self) -> bool:
-        """Whether it cannot be imported from its reference, so that resuming the run needs the same object again."""
+        """Whether the plugin cannot be imported by its reference, so that resuming needs the same object again."""
         return str(self.text).startswith(f"{OBJECT}:")
 
     @property
     def place(self) -> str:
-        """FILE:LINE of its definition, or the reference if the source is unknown."""
+        """FILE:LINE of the plugin's definition, or its reference if the source is unknown."""
         return locate_definition(self.target) or str(self.text)
 
     def copy_target(self) -> Any:
@@ -125,11 +125,11 @@ class PluginRef:
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
     def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
-        """Return a copy with the other keys of its section, whose relative paths start at `folder`."""
+        """Return a copy with the plugin's options from the scenario. Their relative paths start at `folder`."""
         return replace(self, given=keys, folder=os.path.abspath(folder))
 
     def collect_sources(self) -> dict[str, Source]:
-        """Return the sources that another machine needs to import it, as they were imported here."""
+        """Return the source files that another machine needs to import the plugin, as they were imported here."""
         if self.home is None:
             return {}
         known = self.home.loaded  # a file may have been edited since, while the run goes on
@@ -140,7 +140,7 @@ class PluginRef:
         }
 
     def list_edited_files(self) -> list[str]:
-        """Return its files that were edited after an ordinary import. Files loaded from a scenario are reloaded."""
+        """Return the plugin's files that were edited after an ordinary import. Files named by path are reloaded."""
         return [] if locate_user_module(self.module) else find_edited_files([str(file) for file in self.files.values()])
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -233,7 +233,9 @@ def resolve_reference(word: str, folder: str, group: str) -> PluginRef:
         return replace(_of_module(entry_points(group)[word].value, folder), text=word)
     path, _, name = word.rpartition(":")
     if path == OBJECT:
-        raise InvalidPluginError(f"{name} was given as a Python object that has no source; give the same object again")
+        raise InvalidPluginError(
+            f"{name} was passed as a Python object that has no source file; pass the same object again"
+        )
     if not path or not name:
         path, name = (path or name), ""
     if _is_file(path):
@@ -375,7 +377,7 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
     module = sys.modules.get(getattr(target, "__module__", None) or "")
     direct = inspect.isclass(target) or inspect.isfunction(target)
     if not direct or module is None or "<" in name or not _is_there(module, name, target):
-        said = text or _by_content(target, hashing) or f"{OBJECT}:{name}"
+        said = text or _build_content_reference(target, hashing) or f"{OBJECT}:{name}"
         return PluginRef(ObjectText.of(said, target), target, name=name, content=said.startswith((HASHED, SAMPLED)))
     known = locate_user_module(module.__name__)
     if known is not None:
@@ -401,8 +403,8 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
     return PluginRef(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
 
 
-def _by_content(target: Any, hashing: Hashing) -> str:
-    """Return the reference of examples, which contains their hash, or an empty string for any other object."""
+def _build_content_reference(target: Any, hashing: Hashing) -> str:
+    """Return a reference that contains the hash of a dataset's examples, or an empty string for any other object."""
     if hashing == "none":
         return ""
     prefix, digest = (SAMPLED, sampled_digest_of(target)) if hashing == "sample" else (HASHED, digest_of(target))

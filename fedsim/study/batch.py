@@ -152,7 +152,7 @@ def summary_in(folder: Path) -> dict[str, Any]:
 
 
 def run_key(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
-    """Return the short hash that ends the name of a run's folder. A new key at its default does not change it."""
+    """Return the short hash at the end of a run folder's name. New scenario keys at their defaults do not change it."""
     settings = plain_value(scenario, later=False)
     return mapping_key({key: value for key, value in settings.items() if value is not None}, inputs)
 
@@ -292,7 +292,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     if path.is_dir():
         if (path / SCENARIO).exists():
-            raise ScenarioError(f"--out {path}: is the folder of a single run; choose another")
+            raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
         with suppress(*NOTE_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
             STUDY_FORMAT.upgrade(json.loads((path / STUDY_NOTE).read_bytes()), path)
         # A study that is killed right at its start leaves only these.
@@ -386,7 +386,7 @@ class SequentialRunner:
         inputs: Sequence[HashedInput] | None = None,
         bound_for: Path | None = None,
     ) -> Suspendable[RunResult]:
-        """The generator form of `run`. It yields while it waits for each round's replies."""
+        """Run a scenario like `run`, but yield while waiting for each round's replies, so that runs can be batched."""
         try:
             held = read_inputs(scenario) if inputs is None else inputs
             run = yield from self._run(scenario, folder, anew, held, bound_for)

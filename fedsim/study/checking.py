@@ -49,14 +49,14 @@ TINY: dict[str, Any] = {
     "participation": {"kind": "bernoulli", "probabilities": 0.5},
     "checkpoint": {"every": 3},
 }
-"""The scenario in which the engine runs a rule."""
+"""The small scenario in which the checks run an aggregation rule on the real engine."""
 SURROUNDINGS: tuple[dict[str, Any], ...] = (
     {},
     {"participation": {"kind": "full"}},
     {"participation": {"kind": "full"}, "client": {"local_steps": 1, "lr": 0.1}},
     {"checkpoint": None},
 )
-"""Changes to that scenario, tried in turn for rules that reject it."""
+"""Alternative settings for `TINY`, which are tried in order if a rule rejects that scenario."""
 LEARNT: dict[str, Any] = {
     **{key: TINY[key] for key in ("name", "seed", "rounds", "participation")},
     "data": {"dataset": "synthetic", "clients": 6},

@@ -138,7 +138,9 @@ def phase(
     Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     if len(seeds) < 2:
-        raise ScenarioError(f"--seeds: a phase diagram needs at least 2 to estimate uncertainty, got {len(seeds)}")
+        raise ScenarioError(
+            f"--seeds: a phase diagram needs at least 2 seeds to estimate uncertainty, got {len(seeds)}"
+        )
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
     x, y = refine_axis(x, scenario), refine_axis(y, scenario)
@@ -240,7 +242,7 @@ def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Rewrite an error to use this command's option names. A name that ends in `=` keeps the value after it."""
+    """Rewrite an error to use the option names of `fedsim phase`. A name that ends in `=` keeps the value after it."""
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
 

@@ -178,7 +178,7 @@ def _summarize_arrivals(experiment: Experiment) -> ScheduleSummary:
 
 
 def _find_needs_in_flight(experiment: Experiment) -> Iterator[ResourceRequirement]:
-    """Yield what a buffered server and its hosts keep for the jobs in flight."""
+    """Yield the memory that an asynchronous run needs for the client jobs that are still in progress."""
     if experiment.scenario.buffered is None:
         return
     found, layout = _summarize_arrivals(experiment), experiment.trainer.layout
@@ -209,7 +209,7 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
             "sums of a round", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64"
         )
     if need is not None:
-        note = f"{need.clients:,} clients ever seen x {need.each:,} bytes"
+        note = f"{need.clients:,} participating clients x {need.each:,} bytes"
         yield ResourceRequirement("client memories", need.total, need.tier, note)
     in_flight = list(_find_needs_in_flight(experiment))
     yield from in_flight
@@ -225,7 +225,9 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
             "parameters in transit", 2 * 4 * size, "object store", "the current and the previous round"
         )
     stored = int(scenario.rounds * (VALUE_BYTES * NUM_VALUES + 8 * cohorts.expected))
-    yield ResourceRequirement("measurements", stored, "disk", f"{scenario.rounds:,} rounds in the store and rounds.csv")
+    yield ResourceRequirement(
+        "measurements", stored, "disk", f"{scenario.rounds:,} rounds in the database and rounds.csv"
+    )
     if scenario.checkpoint is not None:
         held = 0 if need is None else need.total
         each_bytes = 4 * size + held + sum(one.count for one in in_flight)

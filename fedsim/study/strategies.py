@@ -329,7 +329,7 @@ def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
 
 
 def all_problems(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
-    """Join the errors of several strategies into one, each problem once."""
+    """Merge the errors of several strategies into one error that lists each problem once."""
 
     def problems() -> Iterator[Problem]:
         for name, error in errors:

@@ -43,7 +43,7 @@ class GridPoint:
 
     @property
     def words(self) -> str:
-        """The values as text: `strategy.beta=0.5, seed=1`."""
+        """The swept values as text, such as `strategy.beta=0.5, seed=1`."""
         return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
 
 

@@ -38,7 +38,7 @@ from fedsim.system.files import check_path
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 _UNREADABLE = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
-OLDER_RELEASE = "an earlier release began this run; Numerics in the changelog lists the results that changed since"
+OLDER_RELEASE = "an earlier release began this run; the changelog lists changed results under Numerics"
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
     """
     folder = check_path(place_of(path), "the run's folder")
     if not any((folder / name).is_file() for name in (SCENARIO, NOTE, SUMMARY)):
-        raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
+        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO} is missing)")
     files = find_damage(folder)
     try:
         found = _repeat_rounds(folder, rounds, signals)
@@ -208,7 +208,7 @@ def _compare(
         if done["params_sha256"] != last.params_sha256:
             differences.append(f"params_sha256: was {last.params_sha256}, is {done['params_sha256']}")
     if last.saved is not None:
-        compared.append("server state and what nodes keep")
+        compared.append("server and client state")
         run = done["run"]
         again = checkpoint.check(
             out / checkpoint.FOLDER / checkpoint.folder_name(last.round), run, done["scenario_hash"]

@@ -94,7 +94,7 @@ def run_all(
     load: Sequence[str] = (),
     say: Callable[[str], None] | None = None,
 ) -> None:
-    """Group jobs for batched training (see `lanes.grouping`) and run them, locally or on their cluster.
+    """Group jobs for batched training (see `group_into_streams`) and run them, locally or on their cluster.
 
     Parameters
     ----------
@@ -130,7 +130,7 @@ def run_all(
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
-    if parallel is None and not bound and _few_but_heavy([*jobs.values()], batch, here=here):
+    if parallel is None and not bound and _has_expensive_rounds([*jobs.values()], batch, here=here):
         parallel = cores_here()
     found = group_into_streams([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
     groups = [{places[number]: jobs[places[number]] for number in group} for group in found.groups]
@@ -189,7 +189,7 @@ def _build_runs(sent: Sequence[tuple[Any, str, Sequence[HashedInput]]], connecti
 
 
 def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
-    """Return this machine's GPUs if the jobs train on them in the workers themselves, and not on hosts of their own."""
+    """Return this machine's GPUs if the workers train the jobs directly, without starting host processes."""
     engines = [job.scenario.engine for job in jobs]
     if any(engine.kind != "serial" for engine in engines) or {*map(requested_device, engines)} == {"cpu"}:
         return []
@@ -204,7 +204,7 @@ def _load(modules: Sequence[str], signals: StopSignals) -> None:
             import_module(name)
 
 
-def _few_but_heavy(jobs: Sequence[RunJob], batch: SequentialRunner, *, here: bool) -> bool:
+def _has_expensive_rounds(jobs: Sequence[RunJob], batch: SequentialRunner, *, here: bool) -> bool:
     """Return whether runs with few rounds are expensive enough to use all cores.
 
     The estimate uses the first and last run of the lowest seed. `batch` caches the data that the study starts with.

@@ -36,7 +36,7 @@ def check_path(path: Path, what: str) -> Path:
         if isinstance(error, OSError) and error.errno not in (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL):
             return path
         reason = getattr(error, "strerror", None) or error
-        raise ScenarioError(f"{what}: {str(path)[:60]!r} cannot be a folder or file: {reason}") from error
+        raise ScenarioError(f"{what}: {str(path)[:60]!r} is not a valid path: {reason}") from error
     return path
 
 

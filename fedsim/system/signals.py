@@ -110,7 +110,7 @@ class StopSignals:
                 self.let_through()
 
     def let_through(self) -> None:
-        """Raise a deferred signal now. Call this inside a shielded block at a point where stopping is safe."""
+        """Raise a deferred signal now. Call this inside a `deferring` block at a point where stopping is safe."""
         if self._held_back and self._received is not None:
             self._held_back = False
             raise Stopped(self._received)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
-_STEERING = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069]")
+_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 """Control characters except tab and newline, and the marks that change the direction of text."""
 
 
@@ -18,7 +18,7 @@ def escape_control_characters(text: str) -> str:
     >>> print(escape_control_characters("\x1b[2Jgone"))
     \x1b[2Jgone
     """
-    return _STEERING.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
 class EscapingStream:
@@ -27,8 +27,7 @@ class EscapingStream:
     Attributes
     ----------
     rich_proxied_file : the wrapped stream. rich writes to it directly, because it emits escape sequences of its own.
-        Text
-        for rich must be passed through `escape_control_characters` first.
+        Text for rich must be passed through `escape_control_characters` first.
     """
 
     def __init__(self, stream: TextIO) -> None:

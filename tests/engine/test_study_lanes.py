@@ -58,7 +58,7 @@ def test_every_member_of_a_comparison_ends_as_alone(tmp_path: Path) -> None:
     together = compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, say=told.append)
     compare(scenario, seeds=2, out=tmp_path / "alone", parallel=1, lanes=False, say=told.append)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
-    assert told == ["10 runs in one stream", "10 runs, one after the other"]
+    assert told == ["10 runs in one batch", "10 runs, one after the other"]
     assert [entry.label for entry in together.entries[:5]] == [rule["name"] for rule in RULES]
     for entry in together.entries[:2]:
         alone = fedsim.run(WORLD | {"strategy": RULES[together.entries.index(entry)]}, out=tmp_path / entry.label)
@@ -197,7 +197,7 @@ def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monk
     assert hashes(tmp_path / "in turn") == hashes(tmp_path / "at once")
 
 
-@pytest.mark.parametrize(("steps", "words"), [(2, "4 runs in one stream"), (20_000, "on 2 processes")])
+@pytest.mark.parametrize(("steps", "words"), [(2, "4 runs in one batch"), (20_000, "on 2 processes")])
 def test_few_rounds_take_all_cores_where_they_are_heavy(
     steps: int, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

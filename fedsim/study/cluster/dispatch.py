@@ -1,8 +1,8 @@
-"""Dispatch the runs of a study to a Ray cluster, one share per core, and retry the shares that are lost.
+"""Dispatch the runs of a study to a Ray cluster, one group of runs per core, and retry the groups that are lost.
 
-A share is a group of runs that one Ray task trains together, in a temporary folder on its machine. When the task ends,
-the driver stores the run folders and writes their metrics to the study's database. A finished run is therefore never
-lost, whichever process is killed afterwards.
+Such a group is called a share. One Ray task trains its runs together, in a temporary folder on its machine. When the
+task ends, the driver stores the run folders and writes their metrics to the study's database. A finished run is
+therefore never lost, whichever process is killed afterward.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def run_there(
 
 
 def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
-    """Return how many of `wanted` cores the cluster has. Wait while it has none, and with `grow` while it grows."""
+    """Return the cluster's number of cores, up to `wanted`. Wait for the first, and with `grow` for the autoscaler."""
     from fedsim.backends.ray.cluster import count_hosts
 
     def notice(text: str, **_: Any) -> None:

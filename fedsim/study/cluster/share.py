@@ -1,4 +1,4 @@
-"""The Ray task that trains one share of a study's runs on a machine of the cluster."""
+"""The Ray task that trains one group of a study's runs (a share) on a machine of the cluster."""
 
 from __future__ import annotations
 

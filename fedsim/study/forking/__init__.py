@@ -21,11 +21,11 @@ from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.system.portable import cores_here
 
 WORTH = 1000
-"""The total number of rounds from which more processes save more time than they take to start."""
+"""A study with at least this many rounds in total gains more from worker processes than they take to start."""
 WORTH_S = 10.0
-"""The same threshold in seconds of training, for studies with few but slow rounds."""
+"""Worker processes also pay off from this many seconds of training, in studies with few but slow rounds."""
 MANY_SEEDS = 10
-"""With this many seeds, two variants of fifty rounds reach `WORTH`."""
+"""From this many seeds on, workers are started early: two strategies of fifty rounds then reach `WORTH` rounds."""
 PRELOAD = "fedsim.study.forking.parent"
 """The module that imports what workers need."""
 

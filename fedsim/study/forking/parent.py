@@ -1,4 +1,4 @@
-"""What the clean parent of a study's workers loads, once for all of them; see `fedsim.study.forking`."""
+"""The imports of the fork server that starts a study's workers. They are loaded once and shared by all workers."""
 
 from fedsim.system.garbage_collection import long_lived_allocations
 

@@ -23,11 +23,11 @@ from fedsim.study.forking import count_worker_processes
 from fedsim.system.garbage_collection import GarbageCounter
 
 MOST = 64
-"""The maximum number of runs in one stream. This many are enough to fill the batches."""
+"""The maximum number of runs that train together. This many are enough to fill the batches."""
 MEMORY_BUDGET_BYTES = 512 << 20
-"""The memory budget for the active runs of a process. Further runs of the stream wait until these have finished."""
+"""The memory budget for the active runs of a process. Further runs of the group wait until these have finished."""
 PIECES = 3
-"""The approximate number of streams per process. Having several balances the load, as their durations are unknown."""
+"""The approximate number of run groups per process. Several groups balance the load, as their durations are unknown."""
 _ENDED = GarbageCounter()
 """Tracks the memory that finished runs in this process may still hold."""
 Done = Callable[[int, RunResult], None]
@@ -37,7 +37,7 @@ def lane_key(scenario: Scenario) -> Hashable:
     """Return what runs must have in common to be batched, or None for a run that cannot be batched.
 
     Strategies, seeds, participation and learning rates may differ. Data, model, task, device and the rest of local
-    training may not. GPU runs are batched only with `engine.deterministic: false`; see `stream.spans`.
+    training may not. GPU runs are batched only with `engine.deterministic: false`.
     """
     work, task = scenario.client, scenario.task
     if (
@@ -61,7 +61,7 @@ def lane_key(scenario: Scenario) -> Hashable:
 
 @dataclass(frozen=True)
 class StreamAssignment:
-    """An assignment of runs to streams: the run indices of each stream, and the number of processes."""
+    """The groups of runs that train together (streams), as run indices, and the number of processes."""
 
     groups: tuple[tuple[int, ...], ...]
     parallel: int
@@ -70,7 +70,7 @@ class StreamAssignment:
         """Describe the grouping for the progress log.
 
         >>> str(StreamAssignment(((0, 1, 2), (3, 4)), 2)), str(StreamAssignment(((0,), (1,)), 1))
-        ('5 runs in streams of 3 and 2, on 2 processes', '2 runs, one after the other')
+        ('5 runs in batches of 3 and 2, on 2 processes', '2 runs, one after the other')
         """
         runs = sum(map(len, self.groups))
         sizes = [len(group) for group in self.groups]
@@ -78,10 +78,10 @@ class StreamAssignment:
         if max(sizes, default=1) == 1:
             return f"{runs} runs, one after the other" if self.parallel == 1 else f"{runs} runs{where}"
         if len(sizes) == 1:
-            return f"{runs} runs in one stream"
+            return f"{runs} runs in one batch"
         counted = sorted(Counter(sizes).items(), reverse=True)
         words = " and ".join(str(size) if count == 1 else f"{count} x {size}" for size, count in counted)
-        return f"{runs} runs in streams of {words}{where}"
+        return f"{runs} runs in batches of {words}{where}"
 
 
 def group_into_streams(

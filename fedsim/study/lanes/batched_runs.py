@@ -30,7 +30,7 @@ class RunGroup:
         self._streams = LaneBatcher()
 
     def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
-        """Start queued runs up to the memory budget, and run them to completion. Return the bytes that they held."""
+        """Start queued runs up to the memory budget, and run them to completion. Return their memory use in bytes."""
         held: dict[int, int] = {}
         try:
             while queue and sum(held.values()) < budget_bytes:

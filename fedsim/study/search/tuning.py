@@ -117,7 +117,7 @@ def _parse_values(key: str, given: Any) -> tuple[Any, ...]:
 
 @dataclass(frozen=True)
 class TuningPoint:
-    """One method with one combination of values. `tried` is its tuning scenario; `compared` is used if it wins."""
+    """One method with one combination of values. `tried` is the scenario for tuning, `compared` for the comparison."""
 
     label: str
     values: Mapping[str, Any]
@@ -181,7 +181,7 @@ def build_tuning_grid(
     tuned = {label: [key for key in asked.axes if (label, key) not in kept] for label in ready}
     count = asked.seeds * sum(prod(len(asked.axes[key]) for key in keys) for keys in tuned.values() if keys)
     if count > MAX_RUNS:
-        raise ScenarioError(f"--tune: makes {count:,} runs; at most {MAX_RUNS:,} are allowed")
+        raise ScenarioError(f"--tune: needs {count:,} runs, but at most {MAX_RUNS:,} are allowed; list fewer values")
     first = next(iter(ready.values()))
     if any(one.validation != first.validation for one in ready.values()):
         raise ScenarioError("--tune: all entries must use the same validation split; set `validation` only once")
@@ -349,7 +349,7 @@ class TuningError(FedsimError):
 
 
 def _default_metric(outcomes: Sequence[RunResult]) -> str:
-    """Return the default tuning metric: that of the personal models, or else the first reported headline."""
+    """Return the default tuning metric: that of the personal models, or else the run's first main metric."""
     if personal := next(filter(None, (outcome.personal_metric for outcome in outcomes)), None):
         return personal
     reported = {name for outcome in outcomes for name in outcome.final}
