@@ -24,7 +24,7 @@ MOST_ROUNDS = 10_000
 
 @dataclass(frozen=True)
 class AttendanceRecord:
-    """The participations in a range of rounds.
+    """Which clients took part in which rounds, as a sparse list of (round, client) pairs.
 
     Attributes
     ----------
@@ -40,7 +40,7 @@ class AttendanceRecord:
 
 
 def read_participants(store: Store, run: str, num_clients: int, first: int, last: int) -> AttendanceRecord:
-    """Read the participants of rounds first..last."""
+    """Read from the store which clients took part in the rounds `first` to `last` of a run."""
     about = schema.blobs.c
     within = (about.run == run) & (about.name == VECTOR) & (about.round >= first) & (about.round <= last)
     sizes = select(func.count(), func.coalesce(func.sum(func.length(about.data)), 0), func.min(about.round))
@@ -87,7 +87,7 @@ def compute_block_rates(
 
 
 def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
-    """Return the participation count, last round and failure count of clients offset..offset+limit-1."""
+    """Return the participation count, last round and failure count of `limit` clients, starting at id `offset`."""
     found = read_participants(store, run, num_clients, 1, 2**53)
     chosen = range(offset, min(num_clients, offset + limit))
     mine = (found.clients >= offset) & (found.clients < offset + len(chosen))

@@ -16,7 +16,10 @@ Rounds = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class ConfidenceBand:
-    """A mean curve with its confidence band. All arrays are (T,). `low` and `high` are NaN where `count` is 1 seed."""
+    """A mean curve over seeds with its confidence band.
+
+    Each array has one entry per round. `count` is the number of seeds; where it is 1, `low` and `high` are NaN.
+    """
 
     rounds: Vector
     mean: Vector
@@ -34,8 +37,8 @@ def align_series(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True)
     """Align series on the union of their rounds. Returns the rounds (T,) and the values (seeds, T).
 
     Values are forward-filled, and NaN before a series starts. A run that stopped early thus keeps its last value, and
-    the
-    mean covers the same seeds in every round. Pass `ended=False` for runs in progress, to get NaN after the last value.
+    the mean covers the same seeds in every round. Pass `ended=False` for runs in progress, to get NaN after the last
+    value.
 
     >>> align_series([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
     [[1.0, 1.0, 3.0], [nan, 5.0, 5.0]]
@@ -71,7 +74,8 @@ def compute_band(
 ) -> ConfidenceBand:
     """Return the band for one (rounds, values) series per seed, downsampled to `places` points if given.
 
-    Non-finite values are ignored, and rounds without any value are dropped. For `ended`, see `align_series`.
+    Non-finite values are ignored, and rounds without any value are dropped. If `ended` is true, a run that stopped
+    early keeps its last value in later rounds. Pass False for runs in progress.
 
     >>> one = (np.array([0, 1]), np.array([1.0, 1.0]))
     >>> found = compute_band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])

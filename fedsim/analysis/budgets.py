@@ -20,7 +20,7 @@ from fedsim.analysis.tables import TextTable, format_difference, format_number, 
 from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, higher_is_better
 
 SOURCES = (find_source(TIME), find_source(UPDATES))
-"""The stored metrics from which the two axes are computed."""
+"""The stored metrics from which simulated time and the number of client updates are computed."""
 POINTS = 101
 """The number of positions at which a curve is drawn."""
 UNLIKE_LENGTHS = 2
@@ -31,7 +31,7 @@ WORDS = {TIME: "simulated seconds", UPDATES: "client updates"}
 
 @dataclass(frozen=True)
 class BudgetCurves:
-    """One metric of several groups of runs over a budget.
+    """One metric of several groups of runs, as a function of the budget spent: simulated time or client updates.
 
     Attributes
     ----------
@@ -66,14 +66,14 @@ class BudgetCurves:
         )
 
     def tabulate_values(self, baseline: str) -> TextTable:
-        """Return each group's value at the common budget, interpolated between evaluations."""
+        """Return a table of each group's metric at `common_budget`, interpolated between evaluations."""
         budget = self.common_budget
         name, direction = get_display_name(self.metric), describe_direction(self.metric)
         title = f"{name} after {budget:,.6g} {WORDS[self.axis]} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_costs(self, baseline: str, target: float) -> TextTable:
-        """Return the budget at each group's first evaluation that reaches a target, over the seeds that reach it."""
+        """Return a table of the budget that each group needed to reach `target`, over the seeds that reached it."""
         higher = higher_is_better(self.metric)
 
         def find_cost(spent: Vector, values: Vector) -> float:
@@ -132,7 +132,7 @@ def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[Budge
 def arrange_panels(
     panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: Reader, labels: list[str]
 ) -> list[Panel | ForestPlot]:
-    """Add the panels over budgets to a figure's panels over rounds.
+    """Add plots against simulated time and client updates (the budgets) to a figure's plots against rounds.
 
     If the groups ran for very different numbers of rounds, as with different buffer sizes, a common axis of rounds
     shows little. The panels over budgets then come first, and the other curves are drawn over simulated time.

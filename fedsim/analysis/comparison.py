@@ -86,7 +86,7 @@ class Measure:
 
     @property
     def better(self) -> Better | None:
-        """Which way is better, None when neither is."""
+        """Whether "higher" or "lower" values are better, or None if neither is."""
         return get_metric_or_placeholder(self.metric).better
 
 
@@ -122,7 +122,7 @@ class ComparedRun:
 
 @dataclass(frozen=True)
 class MeasureSummary:
-    """One strategy's result in one measure: the mean over seeds, and the paired difference (None for the baseline)."""
+    """One strategy's result for one metric: the mean over seeds, and the paired difference to the baseline, if any."""
 
     interval: ConfidenceInterval
     difference: PairedDifference | None = None
@@ -162,7 +162,7 @@ class Comparison:
     tuning: Tuning | None = None
 
     def shown(self, label: str) -> str:
-        """Return a strategy's name in tables: its label, followed by its entry in `marks`, if any."""
+        """Return a strategy's name for tables: its label, plus a note on what it does not share with the others."""
         return f"{label} [{self.marks[label]}]" if label in self.marks else label
 
     @property
@@ -187,7 +187,7 @@ class Comparison:
 
     @cached_property
     def rounds(self) -> pd.DataFrame:
-        """Every metric of every run: label, run, name, strategy, seed, round, metric, value."""
+        """A frame with every metric of every run. Columns: label, run, name, strategy, seed, round, metric, value."""
         return self._read_frame(None)
 
     def _read_frame(self, metrics: Sequence[str] | None) -> pd.DataFrame:
@@ -197,7 +197,7 @@ class Comparison:
 
     @cached_property
     def _stored(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """(metric, label) -> seed -> (rounds, values), for the metrics of the measures."""
+        """The stored (rounds, values) series that the comparison needs, by (metric, label) and then by seed."""
         wanted = {*SENT, *SOURCES, *(one.metric for one in self._candidate_measures)} | (
             {self.asked.metric} if self.asked else set()
         )
@@ -210,7 +210,7 @@ class Comparison:
 
     @cached_property
     def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """Like `_stored`, but comparable between runs with and without personal models."""
+        """The stored series, adjusted so that runs with and without personal models can be compared."""
         found, wanted = dict(self._stored), {metric for metric, _ in self._stored}
         for metric in wanted:
             for label in self.labels:
@@ -230,7 +230,7 @@ class Comparison:
 
     @cached_property
     def budgets(self) -> list[BudgetCurves]:
-        """The main metric over simulated seconds and over client updates. Empty unless all runs have a clock."""
+        """The main metric against simulated time and client updates. Empty unless all runs simulate time."""
         main = [one.metric for one in self.measures if one.better is not None and not one.per_round][:1]
         main = main if self.asked is None else [self.asked.metric]
         return [found for metric in main for found in place_on_budgets(metric, self.labels, self._read_completed)]
@@ -249,7 +249,7 @@ class Comparison:
 
     @cached_property
     def measures(self) -> list[Measure]:
-        """The measures that these runs report."""
+        """The compared metrics that these runs report, each with its reduction to one number per run."""
         reported = {metric for metric, _ in self._series}
         return [measure for measure in self._candidate_measures if measure.metric in reported]
 
@@ -263,7 +263,7 @@ class Comparison:
         return [measures[metric] for metric in put_personal_first(measures)]
 
     def values(self, measure: Measure, label: str) -> list[float]:
-        """Return the measure of a strategy for each seed, NaN for runs that failed."""
+        """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
         good = {e.seed for e in self.entries if e.label == label and not e.outcome.exit_code}
         series = self._series.get((measure.metric, label), {})
         return [self._reduce_series(measure, *series[s]) if s in good and s in series else nan for s in self.seeds]
@@ -291,13 +291,13 @@ class Comparison:
         return float(np.mean(kept)) if len(kept) else nan
 
     def averaged(self, measure: Measure) -> int:
-        """Return the number of evaluations in the final values: `last`, or fewer if a run has fewer."""
+        """Return how many evaluations a final value averages: `last`, or fewer if a run has fewer evaluations."""
         ended = ((self._series.get((measure.metric, e.label), {}), e) for e in self.entries if not e.outcome.exit_code)
         return min([self.last, *(int((found[e.seed][0] > 0).sum()) for found, e in ended if e.seed in found)])
 
     @cached_property
     def summaries(self) -> dict[str, dict[str, MeasureSummary]]:
-        """Measure -> strategy -> interval, paired difference to the baseline, and its p-value adjusted by Holm."""
+        """The statistics by metric and strategy: mean, interval, difference to the baseline, Holm-adjusted p-value."""
         found = {}
         for measure in self.measures:
             values = {label: self.values(measure, label) for label in self.labels}
@@ -315,8 +315,7 @@ class Comparison:
         """The target for rounds-to-target: the requested one, or one chosen automatically.
 
         The automatic target lies 95% of the way from the initial value to the best final mean. A metric is skipped if a
-        run
-        already starts at that level. The result is None if no metric qualifies.
+        run already starts at that level. The result is None if no metric qualifies.
         """
         if self.asked is not None:
             return self.asked
@@ -357,7 +356,10 @@ class Comparison:
         return found
 
     def saved(self, label: str) -> PairedDifference:
-        """Return the paired difference to the baseline in rounds to the target, NaN if a run missed the target."""
+        """Return the rounds that a strategy needs to reach the target, minus those of the baseline, paired by seed.
+
+        The result is NaN if a run missed the target.
+        """
         return rounds_difference(self.reached[label], self.reached[self.baseline])
 
     def reached_p(self, label: str) -> float:
@@ -497,7 +499,7 @@ def _build_interval_columns(name: str, found: ConfidenceInterval) -> dict[str, f
 
 
 def build_tables(found: Comparison) -> list[TextTable]:
-    """Return the text tables of a comparison: tuning results, one table per measure, and the cost of the target."""
+    """Return a comparison's text tables: tuning results, one table per metric, and the cost to reach the target."""
     result = [] if found.tuning is None else [found.tuning.as_table()]
     result += [_measure_table(found, k) for k in range(len(found.measures))]
     result += [] if found.target is None else [_target_table(found)]
@@ -505,7 +507,10 @@ def build_tables(found: Comparison) -> list[TextTable]:
 
 
 def list_budget_tables(found: Comparison) -> list[tuple[str, TextTable]]:
-    """Return (metric, table) for the values at equal simulated time and client updates, and the cost of the target."""
+    """Return (metric, table) pairs that compare strategies by simulated time and by number of client updates.
+
+    The tables give the metric at an equal budget, and the budget needed to reach the target.
+    """
     made, target = [], found.target
     for curves in found.budgets:
         made.append((curves.metric, curves.tabulate_values(found.baseline)))

@@ -45,7 +45,7 @@ class Panel:
 
     @property
     def range(self) -> tuple[float, float]:
-        """The lowest and the highest positive mean, (0, 0) when there is none."""
+        """The lowest and the highest positive value of the mean curves, or (0, 0) if no value is positive."""
         means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.curves.values())])
         return (float(means.min()), float(means.max())) if len(means) else (0.0, 0.0)
 
@@ -180,7 +180,7 @@ def _needs_log_x(panel: Panel) -> bool:
 
 
 def _log_scale(axes: Axes, panel: Panel) -> None:
-    """Make the y axis logarithmic from a little below the lowest mean, with plain numbers."""
+    """Make the y axis logarithmic, starting slightly below the lowest mean, with tick labels in plain notation."""
     from matplotlib.ticker import LogLocator, NullFormatter
 
     low, high = panel.range

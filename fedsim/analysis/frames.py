@@ -89,7 +89,7 @@ def _is_shared_store_of_study(path: Path) -> bool:
 def load_checked(
     store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None
 ) -> tuple[pd.DataFrame, list[str]]:
-    """Return the frame of `load`, and a message for each requested metric that none of the runs has."""
+    """Load metrics as `load` does. Also return a message for each requested metric that none of the runs has."""
     from fedsim.store.queries import list_metric_names
 
     frame = _read_frame(store, runs, metrics)
@@ -100,7 +100,7 @@ def load_checked(
     known = sorted(
         {name for r in (rows if runs is None else chosen(rows, runs)) for name in list_metric_names(store, r.run)}
     )
-    return frame, [f"these runs have no {name}{did_you_mean(name, known)}" for name in lacking if known]
+    return frame, [f"these runs have no metric {name}{did_you_mean(name, known)}" for name in lacking if known]
 
 
 def find_complete_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
@@ -161,7 +161,7 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
 
     path = Path(folder) / "rounds.csv"
     if not path.is_file():
-        raise ScenarioError(f"{path}: there is no such file; is {folder} a run folder?")
+        raise ScenarioError(f"{path}: there is no such file; check that {folder} is a run folder")
     with open(path, newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
     # Python's float() is exact, while the default parser of pandas 2 may get the last bit wrong.
@@ -173,19 +173,22 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
 
 
 def open_for_reading(store: str | Path) -> Store:
-    """Open a store read-only. For the accepted forms of `store`, see `load`. Raises ScenarioError on failure."""
+    """Open a store read-only, given its file or URL, or a folder of runs. Raises ScenarioError on failure."""
     return _open_store(store, writes=False)
 
 
 def open_for_writing(store: str | Path) -> Store:
-    """Open an existing store for writing. Accepts the same arguments as `open_for_reading`."""
+    """Open an existing store for writing, given its file or URL, or a folder of runs."""
     with open_for_reading(store) as found:
         place = found.url
     return _open_store(place, writes=True)
 
 
 def store_for(words: Sequence[str], store: str | None) -> str:
-    """Return the store for a command with run arguments `words`: `--store`, the first run folder's, or the default."""
+    """Choose the store for a command whose run arguments are `words`.
+
+    The result is `store` (the `--store` option) if given, else the first run folder's store, else runs/fedsim.db.
+    """
     if store:
         return store
     for word in words:
@@ -240,7 +243,7 @@ def _open_store(store: str | Path | URL, writes: bool) -> Store:
 
 
 def describe_stored_run(row: RunRow, name: str) -> RunDescription:
-    """Return the fields of a stored run that grouping needs, under the given name."""
+    """Convert a database row to the `RunDescription` that `group_by_scenario` takes, with `name` as the run's name."""
     return RunDescription(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 

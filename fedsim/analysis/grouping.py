@@ -30,7 +30,7 @@ NOT_COMPARED = frozenset(
 )
 """Scenario sections that are ignored when runs are grouped."""
 COMPARED_ANYWAY = ("evaluate.personal_epochs", "evaluate.held_out")
-"""Keys of these sections that define a method or change the training. They count if they are set."""
+"""Keys in the ignored sections that still separate groups if set, because they define a method or change training."""
 
 LONGEST, MOST_NODES, DEEPEST = 1_000_000, 20_000, 20
 SECTION = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
@@ -78,12 +78,12 @@ class RunGroup:
 
     @property
     def by_seed(self) -> dict[int, str]:
-        """By seed, the id of the run to plot: `results`, or the latest runs if none has succeeded yet."""
+        """By seed, the id of the run to plot: the latest successful one, or the latest if the group has no success."""
         return self.results or _find_latest_run_per_seed(self.runs)
 
     @property
     def not_counted(self) -> str:
-        """The numbers of runs that are not in `results`, by status, as text. Empty if there are none."""
+        """The excluded runs counted by status, such as "1 failed, 2 superseded". Empty if there are none."""
         others = [about for about in self.runs if about.run not in self.results.values()]
         found = Counter("superseded" if about.status in GOOD else about.status for about in others)
         return ", ".join(f"{count} {word}" for word, count in found.items())

@@ -33,8 +33,7 @@ class RunResult:
     error: str = ""
     recognised: bool = False
     anew: str = ""
-    """If the same scenario had run here before and was trained again: the change in its input files that caused this.
-    """
+    """Why an earlier result was not reused: the change in the scenario's input files. Empty if there was none."""
 
     @property
     def final(self) -> Mapping[str, float]:
@@ -50,6 +49,6 @@ class RunResult:
 
     @property
     def personal_metric(self) -> str | None:
-        """The metric that ranks a run whose clients have models of their own, or None for any other run."""
+        """The name of the metric that ranks a run with personal models, or None if the run has no personal models."""
         per_client = self.summary.get("judged") or {}
         return f"personal_{per_client['metric']}_mean" if per_client.get("personal_models") else None

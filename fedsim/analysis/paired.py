@@ -63,7 +63,7 @@ def t_quantile(count: int, level: float = LEVEL) -> float:
 
 
 def t_interval(values: Values, level: float = LEVEL) -> ConfidenceInterval:
-    """Return the mean of independent values and Student's interval, mean +- t s / sqrt(n).
+    """Return the mean of independent values with its Student's t confidence interval. Non-finite values are ignored.
 
     >>> found = t_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
     >>> found.mean, round(found.half, 3), found.count
@@ -128,9 +128,8 @@ def adjust_by_holm(p_values: Sequence[float]) -> list[float]:
 class RoundsToTarget:
     """The first evaluated round in which a run reached the target.
 
-    If `censored`, the run had not reached the target by `round`, its last evaluation. The previous evaluation was
-    `apart`
-    rounds earlier, so the true round lies between `earliest` and `round`.
+    If `censored` is true, the run had not reached the target by `round`, its last evaluation. The previous evaluation
+    was `apart` rounds earlier, so the true round lies between `earliest` and `round`.
     """
 
     round: int
@@ -166,8 +165,7 @@ def rounds_difference(
     """Return the paired difference `found - times * baseline` in rounds to a target. It is NaN if a run is censored.
 
     The exact round between two evaluations is unknown, so the result is conservative. The interval covers both the
-    lowest
-    and the highest possible differences, and the p-value is that of the possible differences closest to zero.
+    lowest and the highest possible differences, and the p-value is that of the possible differences closest to zero.
 
     >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
     >>> apart = rounds_difference([late, late], [soon, soon])
@@ -235,7 +233,9 @@ def _log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
 
 
 def _permutation_p(scores: npt.NDArray[np.float64], size: int) -> float:
-    """Return the share of subsets of `size` scores whose sum is at least as far from 0 as that of the first `size`.
+    """Return the two-sided permutation p-value for the sum of the first `size` scores.
+
+    The p-value is the fraction of subsets of that size whose sum is at least as far from 0.
 
     The normal approximation is overconfident with few seeds. This count is exact for up to `EXACT_RUNS` runs, and a
     seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the same seed

@@ -1,4 +1,4 @@
-"""Curves over clients: the distribution of a metric, and the metric against p_i and against the length of absence."""
+"""Plots of per-client scores: their distribution, and the scores by participation probability and by absence length."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Points = tuple[Rounds, Vector, Vector]
 
 
 def find_stand_in(metric: str) -> str:
-    """Return the metric that takes the place of a personal one in a run without personal models.
+    """Return the global model's metric to use for a `personal_` metric when a run has no personal models.
 
     >>> find_stand_in("personal_accuracy_mean"), find_stand_in("test_loss")
     ('client_accuracy_mean', 'test_loss')
@@ -39,14 +39,14 @@ def find_stand_in(metric: str) -> str:
 
 
 def scores_untrained(metric: str, summary: Mapping[str, object]) -> bool:
-    """Return whether a metric of a run scores a global model whose private parameters were never trained."""
+    """Return whether `metric` evaluates a global model that is incomplete, because its private layers never trained."""
     judged = summary.get("judged")
     incomplete = isinstance(judged, Mapping) and judged.get("global_model") == "incomplete"
     return incomplete and metric.startswith(("test_", "client_"))
 
 
 def put_personal_first(metrics: Iterable[str]) -> list[str]:
-    """Move the mean over the personal models to the front, because it is the main result of a personalized run."""
+    """Sort the metrics `personal_*_mean` first, because they are the main result of a personalized run."""
     return sorted(metrics, key=lambda name: not (name.startswith("personal_") and name.endswith("_mean")))
 
 

@@ -55,7 +55,7 @@ MEASURES = (
     "probe_bias2.this",
     "objective_tv",
 )
-"""The metrics that a report shows if the runs have them. Those in `PER_ROUND` are averaged; the others are final."""
+"""The metrics that a report shows. Those in `PER_ROUND` are averaged over rounds; the others use their final value."""
 
 PER_ROUND = ("update_variance", "probe_variance.this", "probe_bias2.this")
 NARROW = 10.8
@@ -99,24 +99,24 @@ class Report:
         return put_personal_first([*MEASURES[:1], *found_names, *MEASURES[1:]])
 
     def _get_group_series(self, group: RunGroup, metric: str) -> dict[int, Series]:
-        """Return the series of a group's seeds."""
+        """Return the (rounds, values) series of a metric for each seed of a group."""
         found = {seed: self._parts.get((run, metric)) for seed, run in group.by_seed.items()}
         return {seed: one for seed, one in found.items() if one is not None}
 
     def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
-        """Return the series of a group's seeds, or none if the group is excluded from the statistics."""
+        """Return a metric's series by seed for the group `label`. Empty if the group is excluded from statistics."""
         group = next(group for group in self.grouped if group.label == label)
         return self._get_group_series(group, metric) if group.results or len(self.rows) == 1 else {}
 
     @cached_property
     def budgets(self) -> list[BudgetCurves]:
-        """The first metric over simulated seconds and over client updates. Empty unless all runs have a clock."""
+        """The first metric against simulated time and client updates. Empty unless all runs simulate time."""
         labels = [group.label for group in self.grouped]
         return [one for metric, _ in self.measured[:1] for one in place_on_budgets(metric, labels, self._read_counted)]
 
     @cached_property
     def measured(self) -> list[tuple[str, str]]:
-        """The measures that any run reports, with their titles."""
+        """The (name, display name) of each metric in the report that at least one run has."""
         there = {metric for _, metric in self._parts}
         return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in there]
 
@@ -258,7 +258,7 @@ class Report:
 
     @cached_property
     def versions(self) -> TextTable:
-        """The versions that were used, each with how many runs used it."""
+        """A table of the software versions, with the number of runs that used each version."""
         found: dict[tuple[str, str], int] = {}
         for row in self.rows:
             for item in row.versions.items():

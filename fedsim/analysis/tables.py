@@ -13,7 +13,7 @@ from fedsim.analysis.paired import ConfidenceInterval, PairedDifference
 
 @dataclass(frozen=True)
 class TextTable:
-    """A title, a header and rows of text, the first column being the strategy."""
+    """A table of text cells with a title and a header. The first column holds row labels, usually the strategy."""
 
     title: str
     header: tuple[str, ...]
@@ -47,7 +47,7 @@ def format_number(value: float, form: str) -> str:
 
 
 def format_axis_value(value: Any) -> str:
-    """Return a value of an axis as short text."""
+    """Format the value of a swept or tuned setting as text of at most 40 characters per value."""
     if isinstance(value, Mapping):
         return " ".join(format_axis_value(inner) for inner in value.values())
     text = f"{value:g}" if isinstance(value, float) else str(value)
@@ -55,7 +55,10 @@ def format_axis_value(value: Any) -> str:
 
 
 def describe_final_values(last: int, averaged: int) -> str:
-    """Describe the final values, given the requested (`last`) and actual (`averaged`) number of evaluations."""
+    """Return the caption that says how final values were computed: from the last round, or as a mean.
+
+    `last` is the requested number of evaluations to average, and `averaged` is the number actually used.
+    """
     if last == 1:
         return "last round"
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")

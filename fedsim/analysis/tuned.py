@@ -127,7 +127,7 @@ class Tuning:
 
     @property
     def frame(self) -> pd.DataFrame:
-        """One row for each run of the grid."""
+        """A frame with one row per tuning run: strategy, settings, seed, result, and whether the point was picked."""
         import pandas as pd
 
         return pd.DataFrame(

@@ -20,7 +20,7 @@ DeviceOption = Annotated[Device | None, typer.Option(help="The training device; 
 
 
 def collect_overrides(settings: list[str] | None, device: Device | None) -> list[str]:
-    """Return the `--set` options followed by the one that `--device` stands for.
+    """Return the `--set` overrides, followed by `engine.device=...` if `--device` was given.
 
     >>> collect_overrides(["rounds=5"], Device.cuda)
     ['rounds=5', 'engine.device=cuda']

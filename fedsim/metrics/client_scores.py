@@ -12,9 +12,9 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 
 KINDS = ("client", "personal", "last_seen")
-"""The models that a client can be evaluated with: the global one, its personal one, and the one it last trained."""
+"""The models that a client can be evaluated with: the global model, its personal model, or the one it last trained."""
 PREFIX = "per_client."
-"""The start of the names of the stored vectors."""
+"""The common prefix of the names under which per-client scores are stored."""
 CLIENTS, PROBABILITY, ABSENCE = (f"{PREFIX}{name}" for name in ("id", "probability", "absence"))
 
 Vectors = dict[str, npt.NDArray[np.generic]]
@@ -22,15 +22,16 @@ Vectors = dict[str, npt.NDArray[np.generic]]
 
 @dataclass(frozen=True)
 class ClientScores:
-    """One task metric for each of M evaluated clients.
+    """The values of one task metric, such as accuracy, for each of M evaluated clients.
 
     Attributes
     ----------
     metric : the name of the task metric.
     clients : (M,) the clients' ids.
-    values : (M,) the metric, for each evaluated kind of model in `KINDS`.
-    counted : (M,) for each kind, the clients that its statistics cover.
-    absence : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for never.
+    values : for each evaluated kind of model in `KINDS`, the metric's values (M,).
+    counted : for each kind of model, a mask (M,) of the clients that are included in its statistics.
+    absence : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client that
+        never took part.
     probabilities : (M,) the participation probabilities, or None if they are unknown or all equal.
     """
 
@@ -53,7 +54,7 @@ class ClientScores:
 
     @classmethod
     def from_vectors(cls, vectors: Mapping[str, npt.NDArray[np.generic]]) -> ClientScores | None:
-        """Return the scores that `to_vectors` stored, or None if the vectors are not such a set."""
+        """Rebuild the scores from the output of `to_vectors`. Return None if `vectors` is incomplete or invalid."""
         if not {CLIENTS, ABSENCE} <= vectors.keys() or len({one.shape for one in vectors.values()}) != 1:
             return None
         floats = {name: one.astype(np.float64).reshape(-1) for name, one in vectors.items()}

@@ -22,7 +22,13 @@ if TYPE_CHECKING:
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the config classes of the built-in sinks by their `kind` in `metrics.sinks`."""
+    """Return the config classes of the built-in sinks by their `kind` in `metrics.sinks`.
+
+    Examples
+    --------
+    >>> "tensorboard" in catalogue()
+    True
+    """
     return discover(sinks.__name__, sinks.__path__, "kind")
 
 

@@ -79,17 +79,17 @@ def array_bytes(array: npt.NDArray[Any]) -> tuple[str, list[int], bytes]:
 
 
 def array_from_bytes(dtype: str, shape: list[int], content: bytes) -> npt.NDArray[Any]:
-    """Invert `array_bytes`. The result is a writable copy in native byte order."""
+    """Rebuild an array from the output of `array_bytes`, as a writable copy in native byte order."""
     array = np.frombuffer(content, dtype=np.dtype(dtype)).reshape(shape)
     return array.astype(array.dtype.newbyteorder("="))
 
 
 def array_to_json(array: npt.NDArray[Any]) -> dict[str, Any]:
-    """Write an array as dtype, shape and base64."""
+    """Encode an array as a dict with its dtype, its shape and its bytes in base64."""
     dtype, shape, content = array_bytes(array)
     return {"dtype": dtype, "shape": shape, "data": base64.b64encode(content).decode("ascii")}
 
 
 def array_from_json(item: Mapping[str, Any]) -> npt.NDArray[Any]:
-    """Read what `array_to_json` wrote."""
+    """Decode an array from the dict that `array_to_json` returns."""
     return array_from_bytes(item["dtype"], item["shape"], base64.b64decode(item["data"], validate=True))

@@ -18,7 +18,13 @@ Vectors = Mapping[str, npt.NDArray[Any]]
 
 
 def new_run_id() -> str:
-    """Return a new random run id of 16 hexadecimal digits. A resumed run keeps its id."""
+    """Return a new random run id of 16 hexadecimal digits. A resumed run keeps its id.
+
+    Examples
+    --------
+    >>> len(new_run_id())
+    16
+    """
     return os.urandom(8).hex()
 
 
@@ -86,10 +92,8 @@ class Notice:
     """Something unexpected happened, such as a crash, a retry, a rollback or a lost host.
 
     `kind` is crash, raised, non-finite, timeout, retry, host-lost, rollback, or a similar name. A notice is identified
-    by
-    all fields except `text` and `wall_time`, so repeated retries in one round differ in `attempt`. A rollback discards
-    the
-    notices about clients in the rounds that it undoes. Other notices are kept.
+    by all fields except `text` and `wall_time`, so repeated retries in one round differ in `attempt`. A rollback
+    discards the notices about clients in the rounds that it undoes. Other notices are kept.
     """
 
     run: str

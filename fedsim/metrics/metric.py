@@ -89,9 +89,9 @@ GROUPS: Mapping[str, str] = {
     "never_seen": "have never trained, although they are not held out",
     "held_out": "are held out of training",
 }
-"""The groups of clients that are reported apart, with their descriptions."""
+"""The groups of clients whose metrics are reported separately, with their descriptions."""
 GROUPS_OF_KIND: Mapping[str, tuple[str, ...]] = {"client": ("held_out",), "personal": (*GROUPS,), "last_seen": ()}
-"""The groups that are reported for each kind of model."""
+"""The keys of `GROUPS` that are reported for each kind of model: global, personal or last trained."""
 
 CLUSTERS: Facts = ("clusters",)
 _COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round"})
@@ -99,7 +99,7 @@ _COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round
 
 @dataclass(frozen=True)
 class Round:
-    """The input of a metric's `of` function. Do not modify its arrays.
+    """The state after one round, from which a custom metric computes its value (`Metric.of`). Do not modify it.
 
     Attributes
     ----------
@@ -190,12 +190,12 @@ def define_tagged_metric(
     most: float = inf,
     title: str = "",
 ) -> Metric:
-    """Return a metric that is reported once per tag."""
+    """Define a metric with several values per round, each reported as `<name>.<tag>`, for example one per strategy."""
     return Metric(name, unit, meaning, better, when, column=False, tagged=True, signed=signed, most=most, title=title)
 
 
 def task_test_metric(metric: TaskMetric) -> Metric:
-    """Return the `test_<name>` metric for a task metric."""
+    """Define the metric `test_<name>`: a task metric, such as accuracy, measured on the test data."""
     return Metric(
         f"test_{metric.name}",
         metric.unit,
@@ -236,12 +236,12 @@ def _describe_per_client(name: str, unit: str, better: Better | None, signed: bo
 
 
 def per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Return the per-client statistics of a task metric, for the global, the personal and the last-seen models."""
+    """Define the statistics over clients of a task metric, for the global, personal and last-trained models."""
     return _describe_per_client(metric.name, metric.unit, metric.better, metric.signed, metric.most)
 
 
 def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Return the per-cluster metrics for a task metric."""
+    """Define the metrics that report a task metric, such as accuracy, for each cluster's model."""
     name, words = metric.name, metric.name.replace("_", " ")
     own = f"{name} of one server model on its clients' own examples: mean over clients"
     variants = (
@@ -256,5 +256,5 @@ def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
 
 
 def define_timing_metric(name: str, meaning: str, *, column: bool = True, when: Facts = ()) -> Metric:
-    """Return a metric of wall-clock seconds."""
+    """Define a metric that measures wall-clock time in seconds."""
     return Metric(name, "s", meaning, when=when, column=column, reproducible=False)

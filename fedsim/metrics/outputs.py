@@ -27,7 +27,7 @@ class StartFolders(NamedTuple):
 
     @classmethod
     def of(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
-        """Return the recorded paths, or the current ones for a new run or an old run without this record.
+        """Return the folders that were recorded when the run started, or the current ones if there is no record.
 
         `home` is the final location of the run folder, if the run is being written somewhere else.
         """
@@ -39,7 +39,7 @@ class StartFolders(NamedTuple):
 
 
 def resolve_output_path(path: str, run_folder: Path) -> Path:
-    """Return the absolute location of an output path in a run's scenario."""
+    """Return the absolute form of an output `path` from a run's scenario, such as a log or checkpoint folder."""
     began = StartFolders.of(run_folder)
     return locate_moved_path(place_of(path, began.working), began.run, run_folder)
 

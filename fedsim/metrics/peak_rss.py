@@ -11,8 +11,7 @@ def peak_rss_bytes(pid: int | None = None) -> int:
     """Return the sum of the peak resident sizes of a process (default: this one) and its running descendants.
 
     Shared pages (Ray's object store, libraries) are counted once per process. Processes that have exited are not
-    counted,
-    so call this before the hosts shut down.
+    counted, so call this before the hosts shut down.
     """
     return sum(map(peak_of, list_process_tree(os.getpid() if pid is None else pid)))
 

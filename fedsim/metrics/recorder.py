@@ -53,8 +53,7 @@ class Recorder:
         """Wait until every sink has processed all events so far. The database has then stored them durably.
 
         Call this before committing a checkpoint, because a resumed run does not emit the earlier events again. Returns
-        False
-        if a sink did not finish in time.
+        False if a sink did not finish in time.
         """
         deadline = time.monotonic() + timeout_s
         barriers = [thread.add_barrier() for thread in self._threads]
@@ -142,7 +141,7 @@ class _SinkThread:
         self._call_safely(self._sink.close)
 
     def _gather(self) -> list[Event | threading.Event | _EndOfQueue]:
-        """Wait for an item, then briefly for more, so that the thread wakes once per batch and not once per event."""
+        """Wait for a queue item, then briefly for more, so that the thread wakes once per batch of events."""
         try:
             first = self._queue.get(timeout=1.0)
         except queue.Empty:

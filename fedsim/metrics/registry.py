@@ -25,11 +25,19 @@ _TASK_METRIC_NAME = re.compile(
 """Matches the names derived from a task metric. The matching group is the task metric's own name."""
 
 HEADLINES = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
-"""The main metrics of a run, by priority. Summaries show the first that a run reports, or all if there is space."""
+"""The main metrics of a run, most important first. Summaries show the first one reported, or all if space allows."""
 
 
 def register(metric: Metric) -> Metric:
-    """Add a metric to the registry and return it.
+    """Add a custom metric to the registry.
+
+    Parameters
+    ----------
+    metric : the metric's definition. If it has an `of` function, fedsim calls that function after each round.
+
+    Returns
+    -------
+    The same metric.
 
     Raises
     ------
@@ -43,10 +51,14 @@ def register(metric: Metric) -> Metric:
     """
     assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", metric.name), f"{metric.name}: not snake_case"
     assert metric.name not in METRICS, f"{metric.name}: registered twice"
-    assert (metric.unit == "s") == metric.name.endswith("_s"), f"{metric.name}: _s is the suffix of seconds"
+    assert (metric.unit == "s") == metric.name.endswith("_s"), (
+        f"{metric.name}: a metric's name must end in _s if and only if its unit is seconds, got unit {metric.unit!r}"
+    )
     assert metric.unit, f"{metric.name}: needs a unit"
     assert metric.meaning, f"{metric.name}: needs a meaning"
-    assert not (metric.tagged and metric.column), f"{metric.name}: a tagged metric cannot be a column"
+    assert not (metric.tagged and metric.column), (
+        f"{metric.name}: a tagged metric cannot be a column of rounds.csv; pass column=False"
+    )
     METRICS[metric.name] = metric
     return metric
 
@@ -64,7 +76,9 @@ def find_metric(name: str) -> Metric:
 
 
 def metric_of(name: str) -> Metric | None:
-    """Return the metric that a reported name belongs to, or None. Task metrics come from the task loaded last.
+    """Return the definition of a reported metric name, or None if the name is unknown.
+
+    Names derived from a task metric, such as `test_top_7`, are looked up in the most recently loaded task.
 
     >>> metric_of("test_top_7").name, metric_of("test_top_0"), metric_of("probe_variance.fedvarp").tagged
     ('test_top_7', None, True)
@@ -108,7 +122,10 @@ def check_rankable(name: str) -> str | None:
     if metric is None or metric.better is not None:
         return check_metric_name(name)
     if metric.name not in METRICS:
-        return f"{name} does not say which way is better; give the metric an attribute `better`, 'higher' or 'lower'"
+        return (
+            f"{name} does not say whether higher or lower is better; "
+            "set the metric's attribute `better` to 'higher' or 'lower'"
+        )
     return f"{name} cannot be used to rank runs, because neither higher nor lower is better; choose another metric"
 
 
@@ -166,23 +183,23 @@ def check_target_range(name: str, target: float) -> str | None:
     """Return an error message if `target` is outside the metric's range, else None.
 
     >>> check_target_range("test_accuracy", 90)
-    'test_accuracy is a fraction between 0 and 1: it never reaches 90'
+    'test_accuracy is a fraction between 0 and 1, so it never reaches 90'
     >>> check_target_range("test_loss", -1)
-    'test_loss is never below 0: it never reaches -1'
+    'test_loss is never below 0, so it never reaches -1'
     >>> check_target_range("test_accuracy", 0.9)
     """
     low, high = get_metric_bounds(name)
     if (low, high) == (0, 1) and not low <= target <= high:
-        return f"{name} is a fraction between 0 and 1: it never reaches {target:g}"
+        return f"{name} is a fraction between 0 and 1, so it never reaches {target:g}"
     if target > high:
-        return f"{name} is never above {high:g}: it never reaches {target:g}"
+        return f"{name} is never above {high:g}, so it never reaches {target:g}"
     if target < low:
-        return f"{name} is never below 0: it never reaches {target:g}"
+        return f"{name} is never below 0, so it never reaches {target:g}"
     return None
 
 
 def check(names: Iterable[str]) -> None:
-    """Assert that every name is registered."""
+    """Raise AssertionError if one of the names is not a registered metric."""
     for name in names:
         metric = METRICS.get(name)
         if metric is None or metric.tagged:
@@ -190,8 +207,22 @@ def check(names: Iterable[str]) -> None:
 
 
 def columns(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the header of rounds.csv for a run that reports these metrics: `round` first, then registry order.
+    """Return the header of rounds.csv for a run that reports the given metrics.
 
+    Parameters
+    ----------
+    names : the reported metric names. Those that are not columns, such as tagged metrics, are skipped.
+
+    Returns
+    -------
+    The column names: `round` first, then the others in registry order.
+
+    Raises
+    ------
+    AssertionError : a name is not a registered metric.
+
+    Examples
+    --------
     >>> columns(["test_loss", "cohort_size", "probe_variance.fedvarp"])
     ('round', 'cohort_size', 'test_loss')
     """
@@ -205,11 +236,19 @@ def _in_order(names: Set[str]) -> tuple[str, ...]:
 
 
 def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...]:
-    """Return the names of the untagged metrics that a run reports.
+    """Return the names of the metrics that a run reports, except for tagged metrics (`<name>.<tag>`).
 
-    `facts` are the conditions that hold for the run (see `FACTS`). `told` are further metrics that its strategy
-    reports.
+    Parameters
+    ----------
+    facts : the conditions that hold for the run, as keys of `FACTS`.
+    told : the names of further metrics that the run's strategy reports.
 
+    Returns
+    -------
+    The metric names in registry order.
+
+    Examples
+    --------
     >>> "num_late" in appearing(["server"]), "num_late" in appearing(["server", "clock"])
     (False, True)
     """
@@ -229,8 +268,18 @@ def describe_direction(name: str) -> str:
 
 
 def higher_is_better(name: str) -> bool:
-    """Return whether higher values of the named metric are better. False if lower is better or neither is.
+    """Return whether higher values of a metric are better.
 
+    Parameters
+    ----------
+    name : the metric's name.
+
+    Returns
+    -------
+    True if higher is better. False if lower is better, if neither is, or if the metric is unknown.
+
+    Examples
+    --------
     >>> higher_is_better("test_accuracy"), higher_is_better("node_accuracy_std"), higher_is_better("test_loss")
     (True, False, False)
     """

@@ -108,7 +108,7 @@ class RoundsCsv:
             except FileNotFoundError:
                 there = None
             if ours.st_size != self._size:
-                raise DiskError(f"{self._path}: was modified by another process during the run")
+                raise DiskError(f"{self._path}: was modified by another process during the run, so its rows are lost")
             if there is not None and (there.st_dev, there.st_ino) == (ours.st_dev, ours.st_ino):
                 return False
             atomic_write(self._path, os.pread(self._file.fileno(), self._size, 0))
@@ -120,7 +120,9 @@ class RoundsCsv:
 
     def add(self, round: int, values: Mapping[str, float], *, awaits_evaluation: bool = False) -> None:
         """Add the values of a finished round. Rounds must be added in order."""
-        assert round == self.written + len(self._waiting) + 1, f"round {round} does not follow"
+        assert round == self.written + len(self._waiting) + 1, (
+            f"round {round} was added out of order; rounds must be consecutive"
+        )
         self._waiting[round] = (dict(values), awaits_evaluation)
         self._write()
 
@@ -128,7 +130,7 @@ class RoundsCsv:
         """Add the evaluation that a round is waiting for. Round 0, the initial model, has no row and is ignored."""
         if round == 0:
             return
-        assert self._waiting.get(round, ({}, False))[1], f"round {round} awaits no evaluation"
+        assert self._waiting.get(round, ({}, False))[1], f"round {round} is not waiting for an evaluation"
         self._waiting[round] = (self._waiting[round][0] | dict(values), False)
         self._write()
 

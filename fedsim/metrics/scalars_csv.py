@@ -27,7 +27,7 @@ class ScalarsCsv:
         self._path = path
 
     def add(self, round: int, sent: Iterable[tuple[int, Numbers]]) -> None:
-        """Append what clients sent in a round."""
+        """Append one line for each (client id, scalars) pair that the server received in a round."""
         lines = [f"{round},{client},{' '.join(map(str, numbers))}\n" for client, numbers in sent]
         if lines:
             with reporting_disk_errors(self._path), self._path.open("a", encoding="utf-8") as file:

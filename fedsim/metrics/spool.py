@@ -28,7 +28,7 @@ SPOOL = "spool.jsonl"
 """Name of the spool inside a run folder."""
 SPOOL_FORMAT = VersionedFormat("spool")
 HEADER_START = b'{"spool":'
-"""How the first line starts. The format version follows."""
+"""The bytes that a spool file starts with. The format version follows them."""
 
 CHUNK = 500
 """Events per transaction when a spool is delivered."""
@@ -53,7 +53,7 @@ def read_header(line: bytes, path: Path) -> dict[str, Any]:
 
 
 class Spool:
-    """The spool of one run. `append` may be called from any thread, `deliver` from one at a time."""
+    """A file that buffers a run's undelivered events. Any thread may call `append`; only one at a time `deliver`."""
 
     def __init__(self, path: str | Path, store: str = "") -> None:
         self.path = Path(path)
@@ -93,8 +93,7 @@ class Spool:
         """Pass all events to `write` in order, remove the file, and return the number of events.
 
         Exceptions from `write` propagate. This object does not resend batches that were accepted. Another process may,
-        which
-        is safe because events are idempotent. Invalid lines are moved to a file with the suffix `.unreadable`.
+        which is safe because events are idempotent. Invalid lines are moved to a file with the suffix `.unreadable`.
         """
         count = 0
         while True:

@@ -36,16 +36,29 @@ SEAL = "sealed"
 
 
 def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Write `summary` to `path` atomically as strict JSON, and return it with its checksum added.
+    """Write a run's summary atomically as strict JSON, with a checksum that `altered` can verify.
 
-    Non-finite numbers become "nan", "inf" and "-inf". The last key is the checksum, which `altered` verifies.
+    Parameters
+    ----------
+    path : the file to write, usually summary.json in the run folder.
+    summary : the content, with all keys in `REQUIRED`. Non-finite numbers are written as "nan", "inf" and "-inf".
+
+    Returns
+    -------
+    The summary with the checksum added as its last key.
 
     Raises
     ------
     DiskError : the file cannot be written.
+
+    Examples
+    --------
+    Rewrite a summary with an additional key::
+
+        write_summary("runs/demo/summary.json", {**read_summary("runs/demo"), "note": "baseline"})
     """
     missing = REQUIRED - summary.keys()
-    assert not missing, f"a summary needs {sorted(missing)}"
+    assert not missing, f"the summary lacks the required keys {sorted(missing)}"
     assert summary["status"] in STATUSES, f"{summary['status']} is not a valid status"
     content = _encode_with_checksum(to_json_types(summary))
     atomic_write(path, content)
@@ -53,11 +66,25 @@ def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any
 
 
 def read_summary(folder: str | Path) -> dict[str, Any]:
-    """Return the content of summary.json in a run folder, or an empty dict if the file does not exist yet.
+    """Read the summary.json of a run.
+
+    Parameters
+    ----------
+    folder : the run folder.
+
+    Returns
+    -------
+    The file's content, or an empty dict if the file does not exist yet.
 
     Raises
     ------
     ScenarioError : the file is damaged.
+
+    Examples
+    --------
+    Get the final accuracy of a run::
+
+        read_summary("runs/demo")["final"]["test_accuracy"]
     """
     path = Path(folder) / "summary.json"
     if not os.path.lexists(path):
@@ -77,7 +104,26 @@ def read_summary(folder: str | Path) -> dict[str, Any]:
 
 
 def altered(path: Path) -> bool:
-    """Return whether a summary file changed after it was written. Returns False if it has no checksum."""
+    """Return whether a summary file changed after it was written.
+
+    Parameters
+    ----------
+    path : the summary.json file.
+
+    Returns
+    -------
+    True if the file does not match its checksum. False if it matches or has no checksum.
+
+    Raises
+    ------
+    OSError, ValueError : the file cannot be read or is not JSON.
+
+    Examples
+    --------
+    Check a run's summary::
+
+        assert not altered(Path("runs/demo/summary.json"))
+    """
     content = path.read_bytes()
     summary = json.loads(content)
     return SEAL in summary and _encode_with_checksum(summary) != content

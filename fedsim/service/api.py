@@ -143,7 +143,9 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         with the token that sent its first event.
         """
         if not state.writes:
-            raise HTTPException(503, "the store is read-only", {"retry-after": "60"})
+            raise HTTPException(
+                503, "the store is read-only, so this server cannot record events", {"retry-after": "60"}
+            )
         read = [event.read() for event in batch.root]
         if read:
             try:
@@ -226,7 +228,7 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
 
     @router.get("/runs/{run}/client-scores", responses=MISSING)
     def client_scores(run: str) -> dict[str, Any]:
-        """Return curves of the latest per-client evaluation: over percentiles, against p_i and against absence."""
+        """Return curves of the latest per-client evaluation: by percentile, participation probability and absence."""
         state.run(run)
         return per_client.describe_client_scores(state.store, run)
 

@@ -87,7 +87,7 @@ class Array(_Strict):
         return self
 
     def read(self) -> Any:
-        """Return the numpy array."""
+        """Decode the data into a NumPy array."""
         return array_from_bytes(self.dtype, list(self.shape), base64.b64decode(self.data))
 
 
@@ -116,7 +116,7 @@ class Started(_Event):
     store: Line = ""
 
     def read(self) -> Event:
-        """Return the event."""
+        """Convert this validated request item to a `RunStarted` event."""
         return RunStarted(**self.model_dump(exclude={"event"}))
 
 
@@ -129,7 +129,7 @@ class Done(_Event):
     vectors: Vectors = Field(default_factory=dict)
 
     def read(self) -> Event:
-        """Return the event."""
+        """Convert this validated request item to a `RoundDone` event."""
         vectors = {name: array.read() for name, array in self.vectors.items()}
         return RoundDone(run=self.run, round=self.round, values=self.values, vectors=vectors, wall_time=self.wall_time)
 
@@ -143,7 +143,7 @@ class EvaluatedEvent(_Event):
     vectors: Vectors = Field(default_factory=dict)
 
     def read(self) -> Event:
-        """Return the event."""
+        """Convert this validated request item to an `Evaluated` event."""
         vectors = {name: array.read() for name, array in self.vectors.items()}
         return Evaluated(run=self.run, round=self.round, values=self.values, vectors=vectors, wall_time=self.wall_time)
 
@@ -160,7 +160,7 @@ class Noticed(_Event):
     attempt: Round = 0
 
     def read(self) -> Event:
-        """Return the event."""
+        """Convert this validated request item to a `Notice` event."""
         return Notice(**self.model_dump(exclude={"event"}))
 
 
@@ -171,7 +171,7 @@ class Voided(_Event):
     round: Round
 
     def read(self) -> Event:
-        """Return the event."""
+        """Convert this validated request item to a `RolledBack` event."""
         return RolledBack(run=self.run, round=self.round, wall_time=self.wall_time)
 
 
@@ -192,7 +192,7 @@ class Ended(_Event):
         raise ValueError(f"summary is nested deeper than {DEEPEST} levels")
 
     def read(self) -> Event:
-        """Return the event."""
+        """Convert this validated request item to a `RunEnded` event."""
         return RunEnded(run=self.run, status=self.status, summary=self.summary, wall_time=self.wall_time)
 
 

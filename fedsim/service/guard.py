@@ -63,11 +63,11 @@ class AccessRules:
 
     def __post_init__(self) -> None:
         assert self.token is None or self.token, "the token must not be empty"
-        assert self.token is not None or self.hosts, "without a token the hosts must be named"
+        assert self.token is not None or self.hosts, "without a token, `hosts` must list the accepted host names"
 
     @property
     def tokens(self) -> list[str]:
-        """All valid tokens. The unsplit text is valid too, so a client can send the same variable unchanged."""
+        """The valid tokens: each comma-separated part of `token`, and the whole text, which clients may send as is."""
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
 
@@ -177,13 +177,15 @@ class AccessMiddleware:
     def _check_request(self, scope: Scope, headers: Headers, sender: str | None) -> Response | None:
         access = self._access
         if access.hosts and _parse_host_name(headers.get("host", "")) not in access.hosts:
-            return _error_response(400, "this host name is not served; see `fedsim serve --host`")
+            return _error_response(
+                400, "this server does not accept the request's host name; see `fedsim serve --host`"
+            )
         if len(scope.get("query_string", b"")) > access.limits.query_bytes:
             return _error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
         if scope["path"] not in OPEN_PATHS and sender is None:
             if "text/html" in headers.get("accept", "") and scope["method"] == "GET":
                 return HTMLResponse(_LOGIN.format(note=""), 401, {"www-authenticate": "Bearer"})
-            refusal = _error_response(401, "a token is needed: Authorization: Bearer TOKEN")
+            refusal = _error_response(401, "a token is needed; send the header Authorization: Bearer TOKEN")
             refusal.headers["www-authenticate"] = "Bearer"
             return refusal
         length = headers.get("content-length", "0")
@@ -236,7 +238,7 @@ def _error_response(status: int, text: str) -> Response:
 
 
 def _check_body_piece(tally: JsonTokenCounter, piece: bytes) -> Response | None:
-    """Count the next piece of the body. Returns an error response if the JSON is too large or invalid."""
+    """Count the JSON tokens in the next chunk of a request body. Return an error response if a check fails."""
     try:
         tally.count_piece(piece)
     except TooManyError as error:

@@ -77,7 +77,7 @@ def downsample(found: queries.Series, points: int) -> dict[str, Any]:
 async def run_changes(
     store: Store, run: str, points: int, poll_s: float, closing: Callable[[], bool]
 ) -> AsyncIterator[ServerSentEvent]:
-    """Yield `build_snapshot`, then `rounds` whenever there are new values, and `end` after the last values of a run.
+    """Stream a run's progress: a `snapshot` event, `rounds` events with new values, and finally an `end` event.
 
     A rollback triggers a new snapshot. If the store is unavailable, the query is retried.
     """
@@ -107,7 +107,7 @@ async def run_changes(
 
 
 async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool]) -> AsyncIterator[ServerSentEvent]:
-    """Yield `changed` immediately, and whenever any run starts, advances or ends."""
+    """Yield a `changed` event immediately, and another whenever any run starts, advances or ends."""
     before: tuple[int, float, int] | None = None
     while not closing():
         try:

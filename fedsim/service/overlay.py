@@ -101,7 +101,7 @@ def _mean_x(everyone: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: np
 
 
 def _compute_x_values(parts: Mapping[Pair, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]) -> Vector:
-    """Return the x values of rounds on an axis, or NaN if the run does not report the axis's metrics."""
+    """Return the x value of each of a run's `rounds` on `axis`, or NaN if the run lacks the metrics for that axis."""
     if axis == "round":
         return rounds.astype(np.float64)
     found = [parts[run, name] for name in AXES[axis] if (run, name) in parts]

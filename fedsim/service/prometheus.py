@@ -20,7 +20,7 @@ from fedsim.store.queries import RUNS, read_latest_values, read_series
 MOST_RUNS = 20
 """How many of the most recently updated runs are exported. This bounds the number of time series."""
 NAMED = 60
-"""Names are cut to this many characters in labels."""
+"""Run and strategy names are cut to this many characters in Prometheus labels."""
 GAUGES = (
     "test_accuracy", "test_loss", "train_loss", "update_variance", "cohort_size", "memory_age_mean",
     "consensus_distance", "node_accuracy_mean",
@@ -28,7 +28,7 @@ GAUGES = (
 TRAFFIC = ("bytes_down", "bytes_up", "bytes_exchanged")
 LABELS = ["run", "name", "strategy", "seed"]
 WINDOW = 20
-"""Rounds over which the speed is averaged."""
+"""The number of recent rounds over which rounds per second are averaged."""
 
 
 def format_prometheus_text(store: Store) -> bytes:
@@ -47,7 +47,7 @@ class _RunCollector(Collector):
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Read the store."""
+        """Query the store and yield the current Prometheus metrics."""
         store = self._store
         with store.reading() as connection:
             states = connection.execute(select(RUNS.status, func.count()).group_by(RUNS.status)).all()

@@ -23,16 +23,16 @@ def connection_limit() -> int:
 class TimeoutProtocol(H11Protocol):
     """An HTTP connection that is closed if it sends no request in time, or earlier if the server is full.
 
-    Connections that have not sent a request may use half of the limit, and one peer may use three quarters. Beyond
-    that,
-    the oldest connection without a request is closed. If all others are being served, this is the new connection.
+    Connections that have not sent a request may use half of the connection limit, and one IP address may use three
+    quarters. Beyond that, the oldest connection without a request is closed. If all others are being served, the new
+    connection is closed.
     """
 
     request_s = REQUEST_S
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Start the deadline, and close another connection if a limit is exceeded."""
+        """Start the timeout for the first request, and close a waiting connection if a limit is exceeded."""
         super().connection_made(transport)
         self._await_request()
         every = [one for one in self.connections if isinstance(one, TimeoutProtocol)]
@@ -48,12 +48,12 @@ class TimeoutProtocol(H11Protocol):
             waiting[0]._hang_up()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the deadline."""
+        """Cancel the request timeout when the connection closes."""
         self._cancel_deadline()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Process data. The deadline runs while a request's headers are incomplete."""
+        """Process received bytes. The request timeout keeps running until a request's headers are complete."""
         super().data_received(data)
         if self.cycle is None or self.cycle.response_complete:
             self._await_request()

@@ -38,7 +38,10 @@ class JsonTokenCounter:
         self._escaped = False
 
     def count_piece(self, piece: bytes) -> None:
-        """Count a piece. Raises TooManyError if a count is exceeded, and ValueError for a NUL or too deep nesting."""
+        """Count the tokens in the next chunk of the JSON text.
+
+        Raises TooManyError if there are too many events or tokens, and ValueError for a NUL byte or too deep nesting.
+        """
         if b"\0" in piece:
             raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")
         at = 0
@@ -53,7 +56,10 @@ class JsonTokenCounter:
                 at = self._find_string_end(piece, at)
 
     def _find_string_end(self, piece: bytes, at: int) -> int:
-        """Return the end of the string that continues at `at`. It may extend into the next piece, even mid-escape."""
+        """Return the index after the end of the JSON string that continues at index `at`.
+
+        If the string continues in the next chunk, possibly in the middle of an escape sequence, return `len(piece)`.
+        """
         found = _INSIDE.match(piece, at)
         assert found is not None, "the pattern also matches an empty string"
         end = found.end()
@@ -74,6 +80,6 @@ class JsonTokenCounter:
         if self._depth > DEEPEST:
             raise ValueError(f"the body is nested deeper than {DEEPEST} levels")
         if self.events > MAX_EVENTS:
-            raise TooManyError(f"at most {MAX_EVENTS} events at once")
+            raise TooManyError(f"the body has too many events; send at most {MAX_EVENTS} events at once")
         if self._in_event > MAX_TOKENS_PER_EVENT or self._in_all > MAX_TOKENS_PER_BODY:
-            raise TooManyError("too many values; send fewer at once")
+            raise TooManyError("the body has too many values; send fewer events or metrics at once")

@@ -34,7 +34,7 @@ def rounds_of(run: str, path: Path) -> list[RoundDone]:
 
 
 def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
-    """Return the rounds for which the store lacks a metric, or None if the store is unavailable now.
+    """Return the `rounds` for which the store lacks a metric, or None if the store is locked or unreachable.
 
     If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
@@ -55,6 +55,6 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
 
 @lru_cache(maxsize=1)
 def _get_cached_store(address: str | Path | URL, thread: int) -> Store:
-    """Return a closed store for reuse. The runs of a study query the same store, one after another."""
+    """Return a cached, closed `Store`, so that the runs of a comparison or sweep can reuse its compiled queries."""
     with Store(address, create=False) as store:
         return store

@@ -53,7 +53,7 @@ class RunRow:
 
 
 class Store:
-    """An open store. Use as a context manager, or call `close`."""
+    """A connection to the store, the database of runs and their metrics. Use as a context manager, or call `close`."""
 
     def __init__(self, address: str | Path | URL, *, create: bool = True, busy_s: float = BUSY_S) -> None:
         """Open a store.
@@ -80,12 +80,14 @@ class Store:
         self.open()
 
     def open(self) -> Store:
-        """Open the database that is at the address now. Reopening after `close` reuses the compiled statements."""
+        """Connect to the database and create or check its tables. Reopening after `close` reuses compiled queries."""
         if self._file is not None:
             if self._create:
                 self._file.parent.mkdir(parents=True, exist_ok=True)
             elif not self._file.is_file():
-                raise ScenarioError(f"{self._file}: there is no store here; `fedsim run` creates one")
+                raise ScenarioError(
+                    f"{self._file}: there is no store (results database) at this path; `fedsim run` creates one"
+                )
         try:
             if self._create:
                 with self.writing() as connection:
@@ -113,8 +115,8 @@ class Store:
     def write(self, events: Sequence[Event], sender: str | None = None) -> None:
         """Write events in order, in one transaction.
 
-        `sender` identifies the client of a service (see `senders.named`). None means a local process, which may write
-        any run. Raises CustomRunError if a run belongs to another sender.
+        `sender` identifies who sent the events to `fedsim serve` (see `senders.hash_token`). None means a local
+        process, which may write any run. Raises CustomRunError if a run belongs to another sender.
         """
         with self.writing() as connection:
             if sender is not None:
@@ -148,7 +150,7 @@ class Store:
     def values(
         self, runs: Sequence[str] | None = None, metrics: Sequence[str] | None = None, since: int = 0
     ) -> list[tuple[str, int, str, float]]:
-        """Return (run, round, metric, value) of rounds >= since, ordered by run, metric, round."""
+        """Return (run, round, metric, value) rows from round `since` on, ordered by run, metric and round."""
         table = schema.metrics
         query = select(table.c.run, table.c.round, table.c.metric, table.c.value)
         if runs is not None:
@@ -170,7 +172,7 @@ class Store:
             return {row[0]: row[1] for row in connection.execute(query.group_by(table.metric))}
 
     def vectors(self, run: str, name: str, first: int = 0, last: int | None = None) -> dict[int, npt.NDArray[Any]]:
-        """Return the vectors of one name by round, first <= round <= last."""
+        """Return a run's stored arrays called `name`, by round, for the rounds `first` to `last` inclusive."""
         table = schema.blobs
         query = select(table.c.round, table.c.dtype, table.c.shape, table.c.data)
         query = query.where(table.c.run == run, table.c.name == name, table.c.round >= first).order_by(table.c.round)
@@ -181,7 +183,7 @@ class Store:
         return {round: array_from_bytes(dtype, json.loads(shape), data) for round, dtype, shape, data in rows}
 
     def notices(self, run: str) -> list[dict[str, Any]]:
-        """Return the notices of a run in order. `client` and `host` are None if they do not apply."""
+        """Return a run's notices (crashes, retries, ...) in order. `client` and `host` are None if not applicable."""
         table = schema.notices
         order = (table.c.round, table.c.wall_time, table.c.kind, table.c.client, table.c.host, table.c.attempt)
         with self._engine.connect() as connection:

@@ -1,4 +1,4 @@
-"""Create the SQLAlchemy engine of a store, with settings that are safe where the database lives."""
+"""Create the SQLAlchemy engine of a store, with settings that suit its file system or database server."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ log = logging.getLogger(__name__)
 JOURNAL_VARIABLE = "FEDSIM_SQLITE_JOURNAL"
 """The environment variable that overrides the choice of SQLite's journal mode: `wal` or `delete`."""
 ROLLBACK_BUSY_S = 4.0
-"""The shortest wait for a lock with a rollback journal, where readers block writers and every commit is synced."""
+"""The minimum lock timeout in seconds with a rollback journal, where readers block writers and commits are slow."""
 CONNECT_TIMEOUT_S = 5
 POSTGRES_TIMEOUTS_MS = {"statement_timeout": 60_000, "lock_timeout": 10_000}
-"""Used unless the URL, PGOPTIONS or the server sets its own value."""
+"""The default PostgreSQL timeouts. They apply unless the URL, PGOPTIONS or the server sets its own value."""
 
 JournalMode = Literal["wal", "delete"]
 
 
 def check_setup(url: URL) -> None:
-    """Raise ScenarioError if a store can never be opened by this process, so that retrying would not help."""
+    """Raise ScenarioError for problems that a retry cannot fix: a missing driver or an invalid journal mode."""
     if file_of(url) is not None:
         _requested_journal_mode()
     elif find_spec("psycopg") is None:
@@ -95,7 +95,8 @@ def _sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
 def _set_journal_mode(connection: Any, mode: JournalMode | None) -> None:
     """Set the journal mode, which is stored in the file. None means WAL for a new file and no change otherwise.
 
-    A file is not switched back to WAL unasked: the file server sees a local disk, while its clients use the same file.
+    fedsim never switches a file back to WAL automatically. An NFS server sees the file on a local disk, but other
+    machines may use the same file over the network, where WAL is unsafe.
     """
     if mode is None and connection.execute("PRAGMA page_count").fetchone()[0] == 0:
         mode = "wal"  # lets readers work while a run writes
@@ -127,8 +128,8 @@ def _is_wal(file: Path) -> bool:
 def _warn_about_stale_caches(file: Path, file_system: str) -> None:
     # NFS and SMB clients refresh their cache when they take a lock on the server. Lustre's cache is always coherent.
     log.warning(
-        "%s is on %s without locks between machines, so only one machine at a time may use it; "
-        "for more, set metrics.store to PostgreSQL or to one file per job",
+        "%s is on a file system (%s) without locks between machines, so only one machine at a time may use it; "
+        "to use several machines, set metrics.store to PostgreSQL or to one file per job",
         file,
         file_system,
     )

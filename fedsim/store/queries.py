@@ -25,7 +25,7 @@ Unreachable = SQLAlchemyError
 """The exception that every function here raises when the database is unavailable."""
 
 Pair = tuple[str, str]
-"""A run and a metric."""
+"""A run id and a metric name."""
 Series = tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]
 
 
@@ -99,7 +99,9 @@ _SERIES = (
 
 
 def read_series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[Pair, Series]:
-    """Return up to `most` (rounds, values) for each (run, metric) in `wanted`, after the round that it maps to.
+    """Return the (rounds, values) series of each (run, metric) key in `wanted`, with at most `most` points each.
+
+    `wanted` maps each key to a round number, and only later rounds are returned.
 
     Pairs without values are omitted. Rows come from the driver's cursor, because creating Row objects would take longer
     than the query.
@@ -157,7 +159,7 @@ def find_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
 
 
 def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
-    """Return `points` values for each run in `chosen`, which maps a run to a metric.
+    """Return a small preview curve of `points` values for each run. `chosen` maps each run id to a metric.
 
     The rounds are evenly spaced and include the last round. Each value is the latest one at or before its round, which
     takes one index lookup.

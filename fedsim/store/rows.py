@@ -69,7 +69,7 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
 
 
 def upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
-    """Return an INSERT that overwrites the row with the same key, except for the columns in `keep`."""
+    """Return an INSERT that overwrites an existing row with the same primary key, except for the `keep` columns."""
     return _build_upsert(connection.dialect.name, table, keep)
 
 

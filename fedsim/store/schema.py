@@ -121,7 +121,7 @@ def prepare(connection: Connection) -> None:
     if version.name not in found:
         clash = sorted(found & set(metadata.tables))
         if clash:
-            raise StoreError(f"this database has a table {clash[0]} that is not fedsim's; use another store")
+            raise StoreError(f"this database already has a table {clash[0]} that is not fedsim's; use another database")
         metadata.create_all(connection, checkfirst=False)
         connection.execute(version.insert().values(version=VERSION))
         return
@@ -132,10 +132,12 @@ def prepare(connection: Connection) -> None:
 
 
 def check(connection: Connection) -> None:
-    """Raise StoreError when the store is not of this version."""
+    """Raise StoreError if the store's schema version differs from the one that this fedsim supports."""
     number = connection.execute(version.select()).scalar()
     if number != VERSION:
-        raise StoreError(f"this store has schema version {number}, this fedsim reads version {VERSION}; update fedsim")
+        raise StoreError(
+            f"this store has schema version {number}, but this fedsim reads version {VERSION}; update fedsim"
+        )
 
 
 def get_insert_statement(dialect: str, table: Table) -> Any:

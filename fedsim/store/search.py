@@ -23,10 +23,10 @@ ARCHIVED = "archived"
 
 @dataclass(frozen=True)
 class RunFilter:
-    """Conditions on runs. A field that is None sets no condition.
+    """A filter for searching runs. A field that is None matches every run.
 
-    A run must contain all words of `text` and belong to the same study as the run `beside`. The other fields must match
-    exactly. Archived runs match only `tag="archived"`.
+    A run must contain all words of `text`, and belong to the same comparison or sweep as the run with the id `beside`.
+    The other fields must match exactly. Archived runs match only `tag="archived"`.
     """
 
     text: str | None = None
@@ -47,7 +47,7 @@ class FoundRun(NamedTuple):
 
     @property
     def group(self) -> str:
-        """The name of the run's study, or an empty string for a single run."""
+        """The name of the comparison or sweep that the run belongs to, or an empty string for a single run."""
         return os.path.basename(_get_study_folder(self.folder, self.home))
 
     @property

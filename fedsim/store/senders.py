@@ -41,4 +41,6 @@ def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> 
     owners = {row["run"]: row["sender"] for row in found}
     for run in sorted(wanted):
         if owners.get(run, NOBODY) != sender:
-            raise CustomRunError(f"the run {run} was begun by another sender; nothing of this was recorded")
+            raise CustomRunError(
+                f"the run {run} was started by another sender (a different token), so these events were not recorded"
+            )

@@ -27,7 +27,7 @@ EACH_S, LATEST_S = 0.05, 2.0
 
 
 class DatabaseSink(SpoolingSink):
-    """Writes events to the store at `address`, or to the spool while the store is unavailable.
+    """Writes events to the store at `address`, or to a spool (a local buffer file) while the store is unavailable.
 
     The constructor raises ScenarioError for an invalid address or a missing database driver. A store that is
     unreachable, locked, full, read-only, damaged or of a newer version causes one warning and no exception.
@@ -87,7 +87,7 @@ class _SharedConnection:
         self._identity: tuple[int, ...] | None = None
 
     def open_store(self) -> tuple[Store, bool]:
-        """Return the store, and whether this call opened it.
+        """Return the open store, and whether this call had to open it.
 
         A store whose file was replaced is reopened, and the active runs are registered in it again.
         """
@@ -115,7 +115,7 @@ def _get_shared_connection(url: URL, busy_s: float) -> _SharedConnection:
 
 
 class SpoolOnlySink(Sink):
-    """Writes all events to the spool, for a run whose folder is moved to the machine that has the store."""
+    """Writes all events to a spool file, to be delivered after the run folder is moved to the store's machine."""
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
         self._spool = Spool(spool, hide_password(parse(address)))
@@ -147,7 +147,7 @@ def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
 
 
 def deliver_home(spool: str | Path) -> None:
-    """Deliver a spool to the SQLite file that it names. On any error the spool is kept."""
+    """Write a spool file's events to the SQLite store named in its header. On any error, keep the spool file."""
     try:
         meant = parse(Spool(spool).read_target_address())
         if file_of(meant) is not None:

@@ -22,7 +22,7 @@ def check_tag(word: str) -> str:
     'best'
     """
     if not word or len(word) > LONGEST or not word.isprintable() or any(letter.isspace() for letter in word):
-        raise ScenarioError(f"a tag is one word of at most {LONGEST} characters, got {word!r}")
+        raise ScenarioError(f"a tag must be one word of at most {LONGEST} characters, got {word!r}")
     return word
 
 

@@ -36,7 +36,7 @@ def test_runs_lists_the_latest_first_and_cuts_nothing(home: Path, capsys: pytest
 
 def test_runs_can_be_limited(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["runs", "--limit", "1", "--store", str(home / "runs")]) == 0
-    assert capsys.readouterr().out.splitlines()[-1] == "1 more; --limit shows them"
+    assert capsys.readouterr().out.splitlines()[-1] == "1 more; increase --limit to show them"
 
 
 def test_runs_without_a_store_is_rejected_in_one_line(

@@ -147,7 +147,7 @@ def test_the_first_client_notices_are_printed_and_the_rest_left_to_the_store() -
     lines = shown([START, *crashes, ended()]).splitlines()
     assert lines[1] == "round 0: client 0 crash: Boom"
     assert sum("crash: Boom" in line for line in lines) == CLIENT_NOTICES
-    assert sum("in the store only" in line for line in lines) == 1
+    assert sum("further notices" in line for line in lines) == 1
     assert "  notices about clients      20" in lines
 
 

@@ -99,7 +99,7 @@ def test_an_ambiguous_beginning_is_rejected(home: Path) -> None:
 
 @pytest.mark.parametrize("place", ["nothing.db", "."])
 def test_a_place_without_a_store_is_rejected_and_stays_empty(tmp_path: Path, place: str) -> None:
-    with pytest.raises(ScenarioError, match=r"no store here|contains no store"):
+    with pytest.raises(ScenarioError, match="no store"):
         load(tmp_path / place)
     assert list(tmp_path.iterdir()) == []
 

@@ -19,7 +19,7 @@ def test_a_name_against_the_conventions_is_our_mistake(name: str) -> None:
 
 @pytest.mark.parametrize(("name", "unit"), [("wait", "s"), ("wait_s", "1")])
 def test_the_suffix_s_is_kept_for_seconds(name: str, unit: str) -> None:
-    with pytest.raises(AssertionError, match="suffix of seconds"):
+    with pytest.raises(AssertionError, match="must end in _s"):
         register(Metric(name, unit, "something"))
 
 

@@ -81,13 +81,13 @@ def test_closing_writes_what_still_waits(opened: Opening, path: Path) -> None:
 
 def test_a_round_out_of_order_is_our_mistake(opened: Opening, path: Path) -> None:
     file = opened(1)
-    with pytest.raises(AssertionError, match="does not follow"):
+    with pytest.raises(AssertionError, match="out of order"):
         file.add(3, {})
 
 
 def test_an_evaluation_that_nobody_awaits_is_our_mistake(opened: Opening, path: Path) -> None:
     file = opened(1)
-    with pytest.raises(AssertionError, match="awaits no evaluation"):
+    with pytest.raises(AssertionError, match="not waiting for an evaluation"):
         file.add_evaluation(1, {"test_loss": 1.0})
 
 

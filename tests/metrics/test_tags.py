@@ -109,7 +109,7 @@ def test_an_archived_run_is_hidden_until_it_is_asked_for(home: Path, capsys: pyt
     ("args", "words"),
     [
         (["tag", "zzz", "best"], "zzz: no run"),
-        (["tag", "a1", "two words"], "a tag is one word"),
+        (["tag", "a1", "two words"], "got 'two words'"),
         (["tag", "a1", "best", "--remove"], "a1: has no tag best"),
         (["tag", "a1", "x", "--store", "none.db"], "none.db: "),
         (["delete", "zzz", "--yes"], "zzz: no run"),

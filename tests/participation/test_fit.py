@@ -83,7 +83,7 @@ def test_the_command_prints_a_block_and_draws(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (["fit"], "give a trace"),
+        (["fit"], "fit: the trace file"),
         (["fit", "t.csv"], "--kind: "),
         (["fit", "t.csv", "--kind", "chain"], "cannot be read"),
         (["s.yaml", "t.csv"], "TRACE: "),

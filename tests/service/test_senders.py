@@ -73,7 +73,9 @@ def test_a_token_cannot_write_into_the_run_of_another(store: Store, token: str) 
     for event in (begun("a", name="mine"), *whole("a", level=0.9)[1:]):
         answer = _send(client, token, event)
         assert answer.status_code == 403
-        assert answer.json() == {"detail": "the run a was begun by another sender; nothing of this was recorded"}
+        assert answer.json() == {
+            "detail": "the run a was started by another sender (a different token), so these events were not recorded"
+        }
     assert (store.runs(), store.values()) == kept
 
 
@@ -150,4 +152,4 @@ def test_an_error_is_reported_even_after_the_service_was_away(
         sink.tick()
         sink.close()
     told = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert ["it answered 403" in text for text in told] == [False, True]
+    assert ["answered 403" in text for text in told] == [False, True]

@@ -169,7 +169,7 @@ def test_a_goal_is_among_what_is_measured(scenario: dict[str, Any]) -> None:
     from_dict(scenario | stop)
     with pytest.raises(ScenarioError, match=r"stop\.metric: test_r2 .*task\.metrics"):
         from_dict(scenario | stop | {"task": {"metrics": ["mse"]}})
-    with pytest.raises(ScenarioError, match=r"stop.target: test_r2 is never above 1: it never reaches 2"):
+    with pytest.raises(ScenarioError, match=r"stop.target: test_r2 is never above 1, so it never reaches 2"):
         from_dict(scenario | {"stop": {"metric": "test_r2", "target": 2}})
     from_dict(scenario | {"stop": {"metric": "test_within", "target": 0.5}, "task": {"metrics": ["./own.py:within"]}})
     with pytest.raises(ScenarioError, match=r"stop\.metric: test_naive "):

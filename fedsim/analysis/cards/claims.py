@@ -82,7 +82,7 @@ def _check_difference(claim: Claim, found: PairedDifference, seeds: int) -> Clai
 
 
 def check_rounds_claim(claim: Claim, ours: Sequence[RoundsToTarget], theirs: Sequence[RoundsToTarget]) -> ClaimResult:
-    """Return the verdict on a claim about rounds to the target.
+    """Return the verdict on a claim that compares two methods by the rounds they need to reach the target.
 
     If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim
     without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
@@ -104,7 +104,7 @@ def check_rounds_claim(claim: Claim, ours: Sequence[RoundsToTarget], theirs: Seq
 
 
 def check_rounds_limit(claim: Claim, ours: Sequence[RoundsToTarget]) -> ClaimResult:
-    """Return the verdict on a claim that compares the rounds to the target with a number.
+    """Return the verdict on a claim that compares a method's rounds to reach the target with a fixed number.
 
     A run that never reached the target counts with its last round, which is a lower bound. Such runs can therefore
     show that more rounds are needed than the number, but never that fewer are enough.

@@ -1,4 +1,4 @@
-"""The result of a card: a verdict for each claim, measured and published numbers, and provenance."""
+"""The result of reproducing a paper's experiment (a card): verdicts, measured and published numbers, and provenance."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class CardResult:
         return [float("nan")] * len(self.found.seeds) if measure is None else self.found.values(measure, label)
 
     def _format_measured(self, published: Published) -> str:
-        """Return the measured counterpart of a published number."""
+        """Return, as text, the value that fedsim measured for a number published in the paper."""
         if published.metric == ROUNDS:
             return ", ".join(map(str, self.found.reached[published.of]))
         interval = t_interval(self._get_values(published.metric, published.of, published.at))
@@ -124,7 +124,7 @@ class CardResult:
 
     @cached_property
     def _measured(self) -> list[tuple[str, TextTable]]:
-        """Published numbers, and the tables of the comparison by their metrics."""
+        """The table of published numbers and the tables of the comparison, each paired with its metric's name."""
         names = [*(measure.name for measure in self.found.measures), *[ROUNDS] * (self.found.target is not None)]
         published = [] if self.published is None else [("published", self.published)]
         return [*published, *zip(names, build_tables(self.found), strict=False), *list_budget_tables(self.found)]
@@ -152,7 +152,7 @@ class CardResult:
         }
 
     def _collect_schedule_hashes(self) -> dict[str, str]:
-        """Return the schedule hashes by seed, or by label and seed for a method with its own setting."""
+        """Return the participation schedules' hashes by seed, or by label and seed if a method has its own setting."""
         found: dict[str, str] = {}
         for entry in self.found.entries:
             key = f"{entry.label} {entry.seed}" if entry.label in self.found.marks else str(entry.seed)

@@ -37,7 +37,7 @@ MAX_POINTS = 400
 
 @dataclass(frozen=True)
 class CurveFigure:
-    """The figure that the specification `asked` describes, for the stored runs in `rows`."""
+    """A figure of metric curves for the stored runs in `rows`. `asked` holds the settings: metrics, axes, panels."""
 
     store: Store
     rows: tuple[RunRow, ...]
@@ -58,7 +58,9 @@ class CurveFigure:
         there = sorted({name for row in self.rows for name in list_metric_names(self.store, row.run)})
         wanted = [("--y", name) for name in self.asked.y or ()] + [("--x", self._x_source)] * (self.asked.x != ROUND)
         lacking = [
-            f"{key}: these runs have no {name}{did_you_mean(name, there)}" for key, name in wanted if name not in there
+            f"{key}: these runs have no metric {name}{did_you_mean(name, there)}"
+            for key, name in wanted
+            if name not in there
         ]
         if lacking:
             raise ScenarioError("\n".join(lacking))
@@ -87,7 +89,7 @@ class CurveFigure:
         leaves = {one.run: flatten_yaml(one.scenario) for one in abouts}
         known = {name for one in leaves.values() for name in one}
         if key not in known:
-            raise ScenarioError(f"--panels: these runs' scenarios have no {key}{did_you_mean(key, known)}")
+            raise ScenarioError(f"--panels: these runs' scenarios have no key {key}{did_you_mean(key, known)}")
         for value in dict.fromkeys(leaves[one.run].get(key, "null") for one in abouts):
             yield f"{key.rpartition('.')[2]} {value}", [a for a in abouts if leaves[a.run].get(key, "null") == value]
 
@@ -100,7 +102,7 @@ class CurveFigure:
 
     @cached_property
     def panels(self) -> list[Panel]:
-        """A panel for each metric, and for each value of the key in `panels`."""
+        """The plots: one for each metric and each value of the scenario key that splits the runs (`--panels`)."""
         made = []
         for word, abouts in self._iterate_facets():
             together = group_by_scenario(abouts)

@@ -30,12 +30,12 @@ def replace_x_axis(curve: ConfidenceBand, metric: str, measured: Sequence[Measur
 
 
 def find_source(axis: str) -> str:
-    """Return the stored metric from which an x axis is computed. Every run's client updates follow from its cohorts."""
+    """Return the stored metric from which an x axis is computed. Client updates are computed from `cohort_size`."""
     return "cohort_size" if axis == UPDATES else axis
 
 
 def accumulate_x_values(metric: str, found: Measured) -> Measured:
-    """Convert the series of an axis's source to x values. Per-round amounts are added up, and totals start at 0."""
+    """Convert a stored series to x values for the axis `metric`. Per-round amounts become totals that start at 0."""
     (rounds, values), about = found, get_metric_or_placeholder(metric)
     if about.adds_up or metric == UPDATES:
         values = np.cumsum(np.nan_to_num(values))

@@ -49,7 +49,23 @@ class PageSection:
 
 
 def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[PageSection] = ()) -> str:
-    """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing."""
+    """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing.
+
+    Parameters
+    ----------
+    title : the page's title, as plain text.
+    panels : the charts, which share one legend.
+    sections : the sections below the charts.
+
+    Returns
+    -------
+    The HTML text, with its styles and scripts inline.
+
+    Examples
+    --------
+    >>> "<h1>Results</h1>" in page("Results", [])
+    True
+    """
     labels = labels_of(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(

@@ -40,7 +40,10 @@ class PhaseAxis:
 
 @dataclass(frozen=True)
 class UpdateErrors:
-    """A strategy's bias^2 and variance divided by ||g||^2, with one entry per seed (NaN if the run is missing)."""
+    """A strategy's squared bias and variance, relative to the squared norm of the full-participation update.
+
+    Each array has one entry per seed, which is NaN if the run is missing.
+    """
 
     bias2: Vector
     variance: Vector
@@ -90,7 +93,7 @@ class PhaseCell:
 
     @property
     def winner(self) -> str | None:
-        """The strategy with the lowest error if all margins are significantly above 1, otherwise None."""
+        """The strategy whose error is significantly lower than that of every other strategy, or None."""
         clear = all(margin.low > 1 for margin in self.margins.values())
         return self.ranking[0] if self.ranking and clear else None
 

@@ -54,7 +54,7 @@ class BorderValidation:
 
 @dataclass(frozen=True)
 class ConfirmedShare:
-    """The number of trials that confirmed the prediction. It is printed with a 95% Wilson (1927) interval."""
+    """How many validation trials confirmed the predicted winner. It is printed with a 95% Wilson (1927) interval."""
 
     confirmed: int
     trials: int
@@ -63,7 +63,7 @@ class ConfirmedShare:
 
     @classmethod
     def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmedShare:
-        """Count differences that are below 0 as confirmed."""
+        """Count the trials, given one paired difference each. A negative mean difference confirms the prediction."""
         known = [one for one in differences if one.count]
         return cls(sum(one.mean < 0 for one in known), len(known), sum(one.low > 0 for one in known))
 
@@ -139,7 +139,7 @@ class PhaseMap:
 
     @property
     def borders(self) -> pd.DataFrame:
-        """One row for each trial: mean differences over seeds with their 95 % intervals."""
+        """A frame with one row per validation trial at a border: mean differences over seeds, with 95% intervals."""
         import pandas as pd
 
         columns = (self.x.key, self.y.key, "predicted", "against")

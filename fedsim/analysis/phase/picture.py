@@ -30,7 +30,7 @@ _STYLE: dict[Any, Any] = STYLE | {"hatch.linewidth": 0.7, "pdf.fonttype": 42}
 
 
 def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
-    """Return the picture of a map."""
+    """Render a phase map as the bytes of a PNG or PDF file."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -153,7 +153,7 @@ def _label_axes(axes: Axes, x: PhaseAxis, y: PhaseAxis) -> None:
 
 
 def format_axis_value(value: Any) -> str:
-    """Return a value of an axis as short text."""
+    """Format a setting's value as a tick label of at most 14 characters."""
     text = f"{value:g}" if isinstance(value, float) else escape_control_characters(str(value))
     return text if len(text) <= 14 else f"{text[:13]}…"
 

@@ -11,7 +11,10 @@ from fedsim.analysis.pictures.canvas import create_figure, render_png
 
 
 def draw_participation_heat_maps(drawn: Sequence[tuple[str, dict[str, Any]]], width: float) -> bytes:
-    """Return a PNG with one heat map per (label, result of `attendance.blocks`). Dark cells mark participation."""
+    """Return a PNG with one participation heat map for each (label, rates) pair. Dark cells mark participation.
+
+    The rates are results of `attendance.compute_block_rates`.
+    """
     from matplotlib.colors import LinearSegmentedColormap
     from matplotlib.ticker import MaxNLocator
 

@@ -18,7 +18,7 @@ def delete(
     folders: Annotated[bool, typer.Option("--folders", help="Delete the run folders too.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     store: Annotated[
-        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
     ] = None,
 ) -> None:
     """Permanently delete runs from the results database. To hide a run instead, use `fedsim tag RUN archived`.
@@ -42,7 +42,7 @@ def delete(
             where = f", and {row.folder}" if folders and row in held else ""
             typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{where}")
         if not yes and not _confirm(f"Permanently delete {len(rows)} run{'s' if len(rows) > 1 else ''}?"):
-            raise ScenarioError("nothing was deleted; --yes deletes without asking")
+            raise ScenarioError("nothing was deleted; pass --yes to delete without confirmation")
         with ExitStack() as stack:
             taken = []
             for row in held:  # Lock all folders first, so that an active run is rejected before anything is deleted.

@@ -14,7 +14,7 @@ def export(
     out: Annotated[Path, typer.Option(help="The file to write.")],
     format: Annotated[str | None, typer.Option(help="csv or parquet; default from the extension of --out.")] = None,
     store: Annotated[
-        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
     ] = None,
     metric: Annotated[list[str] | None, typer.Option(help="Export only this metric; may be repeated.")] = None,
 ) -> None:

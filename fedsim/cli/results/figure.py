@@ -32,7 +32,7 @@ def figure(
     each: Annotated[bool, typer.Option("--each", help="Write one file per panel.")] = False,
     store: Annotated[
         str | None,
-        typer.Option(help="The results database; default that of the scenario or first run folder, or runs/fedsim.db."),
+        typer.Option(help="The results database; default: the scenario's or first run folder's, or runs/fedsim.db."),
     ] = None,
 ) -> None:
     """Plot metrics against rounds, time or bytes, with one curve per strategy or variant and a band over seeds.
@@ -76,7 +76,7 @@ def _load_scenario_argument(what: list[str]) -> Scenario | None:
 
     files = [word for word in what if word.endswith((".yaml", ".yml"))]
     if files and len(what) > 1:
-        raise ScenarioError("give either one scenario file or a list of runs")
+        raise ScenarioError(f"expected either one scenario file or a list of runs, got {' '.join(what)}")
     return load(files[0]) if files else None
 
 

@@ -13,9 +13,9 @@ def report(
     runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
     out: Annotated[Path, typer.Option(help="The file to write: .html, .png, .pdf or .svg.")],
     store: Annotated[
-        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
     ] = None,
-    title: Annotated[str | None, typer.Option(help="The report's title; default the name of the runs.")] = None,
+    title: Annotated[str | None, typer.Option(help="The report's title; default: the runs' common name.")] = None,
 ) -> None:
     """Write a self-contained report: settings, curves with bands, paired tests, participation, versions and hashes.
 

@@ -76,7 +76,7 @@ def runs(
         console = Console(width=10_000)  # Do not cut or wrap lines when the output is piped.
     console.print(table)
     if len(every) > limit:
-        console.print(f"{len(every) - limit} more; --limit shows them", highlight=False)
+        console.print(f"{len(every) - limit} more; increase --limit to show them", highlight=False)
     if some and not every:
         console.print("no run matches; `fedsim runs` without options lists all unarchived runs", highlight=False)
     if not some:
@@ -86,7 +86,7 @@ def runs(
 
 
 def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return a run's table cells before and after the optional columns."""
+    """Return a run's table cells in two groups: those left of the optional columns, and those right of them."""
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     done = f"{row.round}/{row.rounds}"

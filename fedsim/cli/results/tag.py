@@ -13,7 +13,7 @@ def tag(
     note: Annotated[str | None, typer.Option(help="A note to store with the tag.")] = None,
     remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
     store: Annotated[
-        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
     ] = None,
 ) -> None:
     """Tag a run, or all runs with the given name. `fedsim runs --tag TAG` lists the tagged runs.
@@ -34,7 +34,7 @@ def tag(
         if remove:
             count = tags.remove(opened, ids, word)
             if not count:
-                raise ScenarioError(f"{run}: has no tag {word}")
+                raise ScenarioError(f"{run}: has no tag {word}; `fedsim runs` lists the tags of each run")
             typer.echo(f"{word}: removed from {count} run{'s' if count > 1 else ''}")
             return
         tags.add(opened, ids, word, note)

@@ -61,12 +61,12 @@ def data(
     split: ClientData = loaded.load_data()
     if isinstance(split, QuadraticData):
         if out is not None:
-            raise ScenarioError("--out: quadratic has no labels to draw")
+            raise ScenarioError("--out: the quadratic dataset has no labels to draw; omit --out")
         _print_quadratic(loaded, split)
         return
     summary = summarize_labels(split)
     if out is not None and not summary.labels.shape[1]:
-        raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot")
+        raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot; omit --out")
     _print_split(loaded, split, summary)
     if out is not None:
         from fedsim.data.picture import draw
@@ -101,9 +101,9 @@ def _get_dataset(name: str | None, given: Path | None, source: str | None) -> No
 
     known = catalogue()
     if name is None:
-        raise ScenarioError(f"get: name a dataset: {', '.join(known)}")
+        raise ScenarioError(f"get: the dataset name is missing; choose from {', '.join(known)}")
     if name not in known:
-        raise ScenarioError(f"get: unknown dataset {name!r}{did_you_mean(name, known)}; there are {', '.join(known)}")
+        raise ScenarioError(f"get: unknown dataset {name!r}{did_you_mean(name, known)}; choose from {', '.join(known)}")
     fetched = known[name].get(given, source)
     typer.echo(f"{name}: {'' if fetched else 'already '}in {known[name].folder}, checksums verified")
 

@@ -89,7 +89,7 @@ def _describe_entry_point(point: EntryPoint) -> str:
 
 
 def _format_table(members: Mapping[str, type], width: int | None, places: Mapping[str, str]) -> list[str]:
-    """Return one aligned line per member. If `width` is given, wrap long descriptions within their column."""
+    """Return one aligned line per component, with its name and description, wrapped to `width` if given."""
     from fedsim.scenario.types import first_line
 
     column = max(map(len, members), default=0) + 4

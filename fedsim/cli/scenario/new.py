@@ -87,7 +87,7 @@ def new(
     if path.exists():
         raise ScenarioError(f"{path} exists already; choose another name, or another path with --out")
     if not path.parent.is_dir():
-        raise ScenarioError(f"there is no folder {path.parent}")
+        raise ScenarioError(f"the folder {path.parent} does not exist; create it or pass another path with --out")
     quadratic = {"data": {"dataset": "quadratic", "centers": [[0.0]]}, "model": {"name": "point", "init": [0.0]}}
     from_dict({"name": name, "rounds": 1, **quadratic})  # Raises an error if the name is invalid.
     schema = _schema_beside(path)

@@ -58,7 +58,7 @@ def participation(
         if value is not None:
             raise ScenarioError(f"{name}: applies only to `fedsim participation fit TRACE --kind markov`")
     if out is not None and out.exists() and not out.is_dir():
-        raise ScenarioError(f"--out {out}: is a file, not a folder")
+        raise ScenarioError(f"--out {out}: is a file, not a folder; pass a folder for the plots")
     loaded = load(scenario, set or [])
     folder = Path("runs") / f"{slug(loaded.name)}-participation" if out is None else out
     if loaded.buffered is not None:
@@ -81,7 +81,7 @@ def participation(
 
 
 def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
-    """Print and draw the first steps of a buffered server's schedule. They end early at `stop.max_virtual_s`."""
+    """Print and plot a buffered server's schedule for `steps` server steps, or until `stop.max_virtual_s`."""
     from itertools import islice
 
     from rich.table import Table
@@ -123,7 +123,7 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
 
 
 def _write_numbers(folder: Path, known: dict[str, Any], paths: list[Path]) -> None:
-    """Write participation.json, and print where it and the pictures are."""
+    """Write participation.json, and print the location of that file and of the plots."""
     import json
 
     from fedsim.system.files import atomic_write
@@ -154,9 +154,9 @@ def _fit_trace(
     from fedsim.system.terminal import escape_control_characters
 
     if trace is None:
-        raise ScenarioError("fit: give a trace: fedsim participation fit TRACE --kind markov")
+        raise ScenarioError("fit: the trace file is missing; use `fedsim participation fit TRACE --kind markov`")
     if kind is None:
-        raise ScenarioError(f"--kind: choose the process to fit: {', '.join(KINDS)}")
+        raise ScenarioError(f"--kind: is required with `fit`; choose from {', '.join(KINDS)}")
     if set:
         raise ScenarioError("--set: applies only to a scenario, not to `fit`")
     if round_s is not None and not 0 < round_s < float("inf"):

@@ -147,12 +147,12 @@ def compare(
 
 
 def print_remarks(found: Comparison) -> None:
-    """Print the runs that failed, had no participants, or are missing from their store."""
+    """Print which runs failed, had no participants, or are missing from the results database."""
     print_failed((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.failed)
     print_empty((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.entries)
     if found.lost:
         count = f"{len(found.lost)} of {len(found.entries)} runs are not in their store"
-        typer.echo(f"{count}: their probes and round 0 are missing; --overwrite runs them again", err=True)
+        typer.echo(f"{count}, so their probes and round 0 are missing; pass --overwrite to rerun them", err=True)
 
 
 def print_run(entry: ComparedRun) -> None:

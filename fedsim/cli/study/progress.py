@@ -41,11 +41,11 @@ WARNING_DEPENDENCIES = {
     "probe": {"rounds"},
     "stop": {"rounds", "evaluate"},
 }
-"""For each section, the other sections that its warnings depend on."""
+"""For each scenario section, the other sections that its warnings depend on."""
 
 
 def warn(scenario: Scenario, axes: Iterable[str] = ()) -> None:
-    """Print the warnings about a study's scenario, as `fedsim run` does.
+    """Print the configuration warnings for the scenario of a comparison or sweep, as `fedsim run` does.
 
     `axes` are the dotted keys that the study varies. Warnings that depend on their sections are skipped, because the
     values are not final.

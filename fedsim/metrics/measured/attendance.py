@@ -1,4 +1,4 @@
-"""Client participation in a round."""
+"""Metrics of client participation: how many clients were invited, replied or failed in a round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The staleness of the updates under a buffered server, and the model versions that it keeps."""
+"""Metrics of asynchronous training: the staleness of buffered updates, and the model versions that the server keeps."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ CLIENT_NOTICES = 5
 """How many notices about clients are printed; the store has all of them. Notices about hosts are always printed."""
 
 _DETAIL = re.compile(r"(personal|last_seen)_.+_(p[0-9]+|absent\..+)")
-"""The breakdowns of personal models are too many for a terminal. Reports and the dashboard plot them."""
+"""Matches the detailed metrics of personal models, which appear in reports and the dashboard but not the terminal."""
 
 
 class ConsoleSink(Sink):
@@ -155,7 +155,7 @@ class ConsoleSink(Sink):
         first = event.text.strip().splitlines()[-1:] or [""]
         self._print_line(f"round {event.round}:{about} {event.kind}: {first[0]}", "yellow")
         if self._client_notices == CLIENT_NOTICES and event.client is not None:
-            self._print_line("further notices about clients are in the store only", "yellow")
+            self._print_line("further notices about clients are saved in the store but not printed", "yellow")
 
     def _handle_end(self, event: RunEnded) -> None:
         # A resume that stopped before the previously completed round restores the previous result.

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 _SQLITE = "sqlite:///"
 _BATCH_SIZES = {"params": 100, "metrics": 1000}
-"""The most that MLflow accepts in one call."""
+"""The maximum number of parameters and of metrics that MLflow accepts in one call."""
 _MAX_PARAM_LENGTH = 6000
 _STATUSES = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KILLED"}
 """MLflow's name for a run's status. Any other status is FAILED."""
@@ -159,7 +159,7 @@ class MlflowSink(Sink):
         self._pending["params"] = [Param(key, text) for key, text in params.items() if key not in run.data.params]
 
     def _send(self, kind: str, batch: Sequence[Any]) -> None:
-        """Log parameters or metrics. If MLflow rejects the batch, send each key separately and skip the invalid."""
+        """Log parameters or metrics. If MLflow rejects the batch, send each key alone and skip invalid keys."""
         from mlflow.exceptions import MlflowException
 
         batch = [item for item in batch if (kind, item.key) not in self._rejected]
@@ -190,7 +190,7 @@ class MlflowSink(Sink):
 
 @contextmanager
 def _prepare_database(uri: str) -> Iterator[None]:
-    """Create the SQLite database at `uri` if it is new, and exclude other runs meanwhile. Other URIs need nothing.
+    """Create the SQLite database at `uri` if it is new, while holding a lock. Do nothing for other kinds of URI.
 
     MLflow creates its tables in many transactions, without a lock. A second process, or Ctrl-C, would leave a file that
     MLflow can never open again. So the tables are created in a temporary file, which is then renamed.

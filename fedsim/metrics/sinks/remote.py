@@ -23,7 +23,7 @@ SPOOL = "spool-service.jsonl"
 
 PATH = "/api/events"
 TIMEOUT_S = 4.0
-"""Shorter than the recorder's wait before a checkpoint, so the events for a hanging service are spooled in time."""
+"""The HTTP timeout in seconds. It is shorter than `Recorder.flush` waits, so events are spooled before a checkpoint."""
 BATCH_BYTES, BATCH_EVENTS = 4_000_000, 1_000
 """The limits of one request. A single larger event is sent alone."""
 
@@ -36,12 +36,12 @@ class InvalidPluginError(Exception):
     """The service responded with an error status."""
 
     def __init__(self, status: int, text: str) -> None:
-        super().__init__(f"it answered {status}: {text}")
+        super().__init__(f"the server answered {status}: {text}")
         self.status = status
 
 
 class HttpSink(SpoolingSink):
-    """Sends events to the service at `url`, or to the spool while the service is unreachable or returns errors.
+    """Sends events to `fedsim serve` at `url`, or to a spool (a local buffer file) while delivery fails.
 
     The sink follows no redirects and uses no proxies, so the token goes only to this address.
     The constructor raises ScenarioError for an invalid address.
@@ -105,7 +105,7 @@ class HttpSink(SpoolingSink):
                 raise
             status, text = self._send_request(body, headers)
         if status == http.client.FORBIDDEN:
-            raise UnwelcomeError(f"it answered {status}: {_extract_detail(text)}")
+            raise UnwelcomeError(f"the server answered {status}: {_extract_detail(text)}")
         if status != http.client.OK:
             raise InvalidPluginError(status, text)
 

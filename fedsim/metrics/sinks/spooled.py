@@ -26,7 +26,7 @@ class UnwelcomeError(Exception):
 
 
 class SpoolingSink(Sink):
-    """Passes events to `_deliver_events`, and appends them to the spool while `_deliver_events` raises.
+    """A sink that buffers events in a spool file whenever its `_deliver_events` method raises an exception.
 
     A failure causes one warning and no exception. `place` is the receiver's address. It is written to the spool file,
     so that another process can deliver the events of a killed run to the right receiver.
@@ -118,7 +118,7 @@ class SpoolingSink(Sink):
             self._reset_backoff()
 
     def _deliver_others(self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None) -> None:
-        """Deliver the spools that other runs left for the same receiver.
+        """Deliver the spool files that other runs left behind for the same database or service.
 
         The search covers the run folders and study folders next to this run's folder and in the folder `receiver`.
         """

@@ -47,7 +47,7 @@ class TensorBoardSink(Sink):
         self._writer: Any = None
         self._files = 0
         self._again = 0
-        """After a rollback, the rounds up to this one may be reported again."""
+        """The round of the last rollback. Rounds up to this one may be reported again."""
 
     def write(self, events: Sequence[Event]) -> None:
         """Write scalars, which reach the disk within 2 s. A rollback makes TensorBoard discard the later rounds."""
