@@ -26,10 +26,10 @@ def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, req
     ScenarioError : a pattern matches no tensor, the method selects an unknown name, or nothing is left to train.
     """
     names = _list_names(layout)
-    if method.private is not None:
-        selected = match_patterns(method.private, names, "personal.private")
-    else:
-        selected = frozenset(method.select_private(describe_parts(module, layout)))
+    remedy = f". Correct the pattern, or remove personal.private to use the default of {method.method}"
+    selected = match_patterns(method.private or (), names, "personal.private", remedy)
+    if method.private is None or not method.patterns_replace_default:
+        selected |= frozenset(method.select_private(describe_parts(module, layout)))
         if unknown := sorted(selected.difference(names), key=str):
             text = f"select_private returned {unknown[0]!r}, but the model has {', '.join(names)}"
             raise ScenarioError(f"personal.method: {text}")
@@ -42,7 +42,7 @@ def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, req
     return Segments(layout, private - selected, selected)
 
 
-def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str) -> frozenset[str]:
+def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, remedy: str = "") -> frozenset[str]:
     """Return the names that match any pattern. A pattern that matches a layer matches all its tensors.
 
     >>> sorted(match_patterns(["head", "*.bias"], ["body.weight", "body.bias", "head.weight"], "private"))
@@ -50,14 +50,14 @@ def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str) -> f
 
     Raises
     ------
-    ScenarioError : a pattern matches no name. The message begins with `key` and lists the names.
+    ScenarioError : a pattern matches no name. The message holds `key`, the names and `remedy`.
     """
     found: set[str] = set()
     for pattern in patterns:
         matches = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
         if not matches:
             text = f"{pattern!r} matches no trainable parameter or buffer; the model has {', '.join(names)}"
-            raise ScenarioError(f"{key}: {text}")
+            raise ScenarioError(f"{key}: {text}{remedy}")
         found.update(matches)
     return frozenset(found)
 

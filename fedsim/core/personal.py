@@ -111,6 +111,8 @@ class PersonalMethod:
 
     freezes: ClassVar[bool] = False
     """Whether the selected tensors keep their initial values, instead of being trained by each client."""
+    patterns_replace_default: ClassVar[bool] = True
+    """Whether `private` replaces the tensors of `select_private`. If not, it adds to them."""
     fine_tune_epochs: ClassVar[int] = 0
     """The default of `evaluate.personal_epochs`; 0 means no fine-tuning."""
 
@@ -129,7 +131,7 @@ class PersonalMethod:
         yield from ()
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return the names of the private tensors. This is called only if the scenario does not set `private`."""
+        """Return the names of the tensors that are private by default; see `patterns_replace_default`."""
         return ()
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:

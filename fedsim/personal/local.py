@@ -7,14 +7,14 @@ Each client trains a model v_i of its own, which starts from the run's initial p
 Nothing is sent, and the server's model is empty. By default a client trains only in the rounds in which it takes part,
 so that it does as many steps as under any other method.
 
-State: v_i, all parameters and buffers.
+State: v_i, all parameters and buffers, whatever `private` names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Literal
+from typing import ClassVar, Literal
 
 from fedsim.core.personal import ModelParts, PersonalMethod
 
@@ -27,15 +27,12 @@ class LocalOnly(PersonalMethod):
     every_round: bool = False
     """Train every client in every round, also when it does not take part."""
 
+    patterns_replace_default: ClassVar[bool] = False
+
     @property
     def trains_offline(self) -> bool:
         """Whether absent clients train too."""
         return self.every_round
-
-    def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject `private`, because the whole model is private."""
-        if self.private is not None:
-            yield "private", "local keeps the whole model private; remove this key, or use `method: fedper`"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
         """Return all tensors, because the whole model stays with each client."""

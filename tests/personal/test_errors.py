@@ -10,7 +10,7 @@ from tests.personal.scenarios import digits, ref, run_file
     ("scenario", "key"),
     [
         (digits("fedpr"), "personal.method"),
-        (digits({"method": "local", "private": ["*"]}), "personal.private"),
+        (digits({"method": "local", "private": ["missing.*"]}), "personal.private"),
         (digits({"method": "fedbabu", "private": ["*"]}), "personal.private"),
         (digits({"method": "fedper", "alpha": 0.5}), "personal.alpha"),
         (digits({"method": "apfl", "alpha": 1.5}), "personal.alpha"),

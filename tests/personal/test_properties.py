@@ -30,6 +30,8 @@ def test_without_private_parameters_the_strategy_keeps_its_bits(strategy, tmp_pa
 def test_with_everything_private_clients_train_alone(tmp_path):
     local = run_file(tmp_path, digits("local"))
     assert_same_bits(local, run_file(tmp_path, digits({"method": "fedper", "private": ["*"]})))
+    # A scenario keeps its patterns when only its method is changed to the baseline.
+    assert_same_bits(local, run_file(tmp_path, digits({"method": "local", "private": ["layers.1.*"]})))
     # Client 1 takes part in every round, so it ends like the only client of a federation.
     alone = run_file(tmp_path, digits(participation={"kind": "schedule", "cohorts": [[1]]}))
     np.testing.assert_allclose(flatten(local.client_params(1)), flatten(read_global_model(alone)), atol=1e-6)
