@@ -21,7 +21,7 @@ from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.search import RunFilter
-from fedsim.store.senders import CustomRunError
+from fedsim.store.senders import RunOwnershipError
 
 MAX_STREAMS = 100
 MOST_COMPARED = 60
@@ -151,7 +151,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
             try:
                 with state.lock:  # Serialize writes here, because waiting in the database can time out.
                     state.store.write(read, request.state.sender)
-            except CustomRunError as error:
+            except RunOwnershipError as error:
                 raise HTTPException(403, str(error)) from error
         return {"recorded": len(read)}
 

@@ -116,7 +116,7 @@ class Store:
         """Write events in order, in one transaction.
 
         `sender` identifies who sent the events to `fedsim serve` (see `senders.hash_token`). None means a local
-        process, which may write any run. Raises CustomRunError if a run belongs to another sender.
+        process, which may write any run. Raises RunOwnershipError if a run belongs to another sender.
         """
         with self.writing() as connection:
             if sender is not None:

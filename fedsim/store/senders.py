@@ -13,7 +13,7 @@ NOBODY = ""
 """The sender of a request without a token. It has the same rights as a local process."""
 
 
-class CustomRunError(Exception):
+class RunOwnershipError(Exception):
     """The run was started by another sender. The message names the run."""
 
 
@@ -29,7 +29,7 @@ def hash_token(token: str | None) -> str:
 def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> None:
     """Record `sender` as the owner of the new runs in `wanted`, inside the caller's transaction.
 
-    Raises CustomRunError if one of the runs belongs to another sender.
+    Raises RunOwnershipError if one of the runs belongs to another sender.
     """
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))
@@ -41,6 +41,6 @@ def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> 
     owners = {row["run"]: row["sender"] for row in found}
     for run in sorted(wanted):
         if owners.get(run, NOBODY) != sender:
-            raise CustomRunError(
+            raise RunOwnershipError(
                 f"the run {run} was started by another sender (a different token), so these events were not recorded"
             )

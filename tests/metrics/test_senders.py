@@ -7,7 +7,7 @@ from sqlalchemy import select
 
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.senders import NOBODY, CustomRunError, hash_token
+from fedsim.store.senders import NOBODY, RunOwnershipError, hash_token
 from tests.metrics.conftest import done, started
 
 ALICE, BOB = hash_token("alice"), hash_token("bob")
@@ -28,7 +28,7 @@ def test_the_first_sender_of_a_run_is_noted_and_stays(address: str) -> None:
     with Store(address) as store:
         store.write([started("a")], ALICE)
         store.write([done(1, "a")], ALICE)
-        with pytest.raises(CustomRunError, match=r"run a\b"):
+        with pytest.raises(RunOwnershipError, match=r"run a\b"):
             store.write([started("b"), done(2, "a")], BOB)
         assert owners(store) == {"a": ALICE}
         assert [(row.run, row.round) for row in store.runs()] == [("a", 1)]
@@ -40,7 +40,7 @@ def test_a_process_of_this_machine_writes_any_run_and_owns_none(address: str) ->
         store.write([done(1, "a"), started("b")])
         assert owners(store) == {"a": ALICE}
         for sender in (ALICE, BOB):
-            with pytest.raises(CustomRunError):
+            with pytest.raises(RunOwnershipError):
                 store.write([done(1, "b")], sender)
         store.write([done(1, "b")], NOBODY)
         assert [row.round for row in store.runs()] == [1, 1]
@@ -68,5 +68,5 @@ def test_of_two_who_begin_a_run_at_once_one_is_rejected(address: str) -> None:
     with Store(address, busy_s=10.0) as one, Store(address, busy_s=10.0) as other, ThreadPoolExecutor(2) as pool:
         both = [pool.submit(store.write, [started("a")], sender) for store, sender in ((one, ALICE), (other, BOB))]
         refused = [begun.exception(60) for begun in both]
-        assert [type(error) for error in refused if error is not None] == [CustomRunError]
+        assert [type(error) for error in refused if error is not None] == [RunOwnershipError]
         assert owners(one) == {"a": BOB if refused[0] is not None else ALICE}

@@ -32,7 +32,7 @@ NEVER = (400, 413, 422)
 """HTTP statuses that a retry cannot change: the event is invalid or too large."""
 
 
-class InvalidPluginError(Exception):
+class HttpStatusError(Exception):
     """The service responded with an error status."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -67,7 +67,7 @@ class HttpSink(SpoolingSink):
         for batch in split_into_batches(events):
             try:
                 self._post_batch(batch)
-            except InvalidPluginError as error:
+            except HttpStatusError as error:
                 if error.status not in NEVER:
                     raise
                 self._send_singly(batch)
@@ -77,7 +77,7 @@ class HttpSink(SpoolingSink):
         for text in batch:
             try:
                 self._post_batch([text])
-            except InvalidPluginError as error:
+            except HttpStatusError as error:
                 if error.status not in NEVER:
                     raise
                 aside = self._spool.path.with_suffix(".refused")
@@ -107,7 +107,7 @@ class HttpSink(SpoolingSink):
         if status == http.client.FORBIDDEN:
             raise UnwelcomeError(f"the server answered {status}: {_extract_detail(text)}")
         if status != http.client.OK:
-            raise InvalidPluginError(status, text)
+            raise HttpStatusError(status, text)
 
     def _send_request(self, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
         if self._connection is None:
