@@ -33,7 +33,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core import ScenarioError
+from fedsim.core import ScenarioError, World
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import inverse
 from fedsim.strategies.inverse import InverseProbabilities, Probabilities
@@ -103,6 +103,11 @@ class FedSteer(Rule):
             if getattr(self, key) != getattr(FedSteer, key):
                 yield key, "has no effect when `core` lists the clients; remove it"
 
+    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+        """Reject a core client that does not exist."""
+        if isinstance(self.core, tuple) and max(self.core, default=0) >= world.num_clients:
+            yield "core", f"lists client {max(self.core)}, but the clients are 0 to {world.num_clients - 1}"
+
     def needs_probabilities(self) -> bool:
         """Return True if the p_i must come from the participation process."""
         return self.probabilities == "known"
@@ -111,8 +116,8 @@ class FedSteer(Rule):
         """Start with Q = 0 and s_i = 0."""
         count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
-        if len(core) and core.max() >= count:
-            raise ScenarioError(f"strategy.core: lists client {core.max()}, but the clients are 0 to {count - 1}")
+        for key, message in self.problems_in(World(0, count)):  # Some datasets give N only when they are loaded.
+            raise ScenarioError(f"strategy.{key}: {message}")
         known, basis = inverse.create_inverse_probabilities(self.probabilities, population), np.zeros((len(core), size))
         return SteerState(known, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0])
 

@@ -54,6 +54,8 @@ def adds_up(rule: Rule) -> Verdict:
             whole = one.compute(clients, made, now.memories)
             split = sum(_compute_node_sum(one, clients, made, now, node) for node in range(3))
             worst = max(worst, float(np.abs(whole - split).max()))
+    if not count:
+        return not_applicable("adds up", "the rule requests no sum over the participants")
     return Verdict("adds up", worst < NEAR, f"{count} sums over three nodes are at most {worst:.1e} off the whole")
 
 
@@ -84,6 +86,8 @@ def stands_alone(rule: Rule) -> Verdict:
                             f"{_format_values(less.get(part))} without {left_out}"
                         )
                         return Verdict("who replies", holds=False, seen=seen)
+    if not compared:
+        return not_applicable("who replies", "the rule's requests have no coefficients")
     return Verdict("who replies", holds=True, seen=f"{compared} vectors of coefficients, each with one client less")
 
 

@@ -184,6 +184,29 @@ def test_an_impossible_scenario_is_rejected_before_training(key, settings, tmp_p
     assert not (tmp_path / "run" / "rounds.csv").exists()
 
 
+LATE_START = {"kind": "schedule", "cohorts": [[]] * 9 + [[1]]}
+TRACE = {"kind": "trace", "file": "trace.csv", "round_s": 60}
+
+
+@pytest.mark.parametrize(
+    ("settings", "code", "key"),
+    [
+        (scenario(participation={"kind": "schedule", "cohorts": [[]]}), 2, "server.buffer"),
+        (scenario(devices={"steps_per_s": 1.0, "deadline_s": 0.5}), 2, "server.buffer"),
+        (scenario(participation=LATE_START), 0, None),  # The first step waits for round 10.
+        (scenario(participation=TRACE), 0, "participation.round_s"),
+        (scenario(participation=TRACE, server={"round_s": 60}), 0, None),
+        (scenario(server={"arrivals": [[[0, 0]]]}, rounds=1, devices={"deadline_s": 1e-9}), 0, "devices.deadline_s"),
+        (scenario(server={"kind": "rounds"}), 0, "strategy.name"),
+    ],
+)
+def test_validate_reports_settings_that_do_not_fit_the_server(settings, code, key, tmp_path, capsys):
+    (tmp_path / "trace.csv").write_text("client,start_s,end_s\n0,0,600\n1,0,300\n2,120,600\n")
+    (tmp_path / "scenario.yaml").write_text(yaml.safe_dump(settings))
+    assert main(["validate", str(tmp_path / "scenario.yaml")]) == code
+    assert [line.split(": ")[1] for line in capsys.readouterr().err.splitlines()] == ([key] if key else [])
+
+
 def test_the_plan_counts_the_versions_that_the_run_keeps(tmp_path):
     settings = scenario(20, server={"buffer": 2, "concurrency": 12}, devices=LOGNORMAL, rounds=40)
     need = next(

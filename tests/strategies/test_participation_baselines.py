@@ -12,7 +12,9 @@ from safetensors.numpy import save_file
 import fedsim
 from fedsim.conformance import Problem, play
 from fedsim.core import Cohort, ScenarioError
+from fedsim.core.client_hooks import OWN_MODEL
 from fedsim.scenario import from_dict
+from fedsim.strategies.fedpbc import FedPBC
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedsteer import FedSteer, pursue_matches
 
@@ -78,6 +80,15 @@ def build_steer_scenario(**strategy):
 )
 def test_traces_through_a_scenario_file(tmp_path, strategy, expected):
     assert points(f"{TWO}strategy: {strategy}", 5, tmp_path) == pytest.approx(expected, abs=1e-6)
+
+
+def test_the_mean_of_the_clients_models_under_fedpbc():
+    cohorts, means = [[0], [1], [0, 1], [0], [0, 1]], []
+    for moment, cohort in zip(list(play(FedPBC(), Problem(), cohorts))[1:], cohorts, strict=True):
+        models = moment.memories[OWN_MODEL].copy()
+        models[cohort] = moment.params  # The participants store the average when the next round begins.
+        means.append(models.mean())
+    assert means == pytest.approx([1.67, 1.9679, 2.089247, 2.37801055, 2.45599158], abs=1e-8)
 
 
 def test_the_last_betas_of_the_trace():
@@ -208,6 +219,7 @@ def test_clipping_bounds_the_step_from_a_clients_own_model(tmp_path):
         ("strategy.correction", {"strategy": {"name": "fedawe", "correction": {"name": "scaffold"}}}),
         ("uplink", {"strategy": {"name": "fedpbc"}, "uplink": {"codec": "sign"}}),
         ("strategy.core", {"strategy": {"name": "fedsteer", "core": [1, 1]}}),
+        ("strategy.core", {"strategy": {"name": "fedsteer", "core": [1, 12]}}),
         ("strategy.core_size", {"strategy": {"name": "fedsteer", "core": [1], "core_size": 3}}),
         ("probe.family", {"probe": {"every": 1, "family": [STRATEGIES["per_client"]]}}),
         ("probe.family", {"probe": {"every": 1, "family": [{"name": "fedstale", "beta": "auto"}]}}),
@@ -218,6 +230,6 @@ def test_settings_without_a_meaning_are_rejected(key, sections):
         from_dict(DIGITS | {"strategy": {"name": "fedavg"}} | sections)
 
 
-def test_a_core_client_that_does_not_exist_is_rejected(tmp_path):
+def test_a_core_client_that_does_not_exist_is_rejected_once_the_clients_are_known():
     with pytest.raises(ScenarioError, match=r"strategy\.core"):
-        fedsim.run(build_steer_scenario(core=[8]), out=tmp_path)
+        FedSteer(core=(2,)).start(np.zeros(1, np.float32), population(2, [0.5, 0.5]))

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from math import prod
 
 from fedsim.compression.none import Nothing
-from fedsim.core import Problem, ScenarioError, Strategy, World
+from fedsim.core import Problem, Strategy, World
 from fedsim.data.table import Table
+from fedsim.scenario.checks.absence import explain_absence
 from fedsim.scenario.checks.triggers import get_defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
@@ -20,28 +21,12 @@ def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str,
     `num_clients` is the number of clients in the loaded data. It is used if the scenario does not give the number.
     """
     count = num_clients if scenario.num_clients is None else scenario.num_clients
-    if count is None:
+    # A buffered server waits for its updates, however many rounds that takes. If none can come, that is an error.
+    if count is None or scenario.buffered is not None:
         return None
     world = World(scenario.seed, count, folder=scenario.folder)
-    try:
-        why = scenario.participation.nobody_comes(world, scenario.rounds)
-        if why is not None:
-            return "participation", why
-        return _deadline_unreachable(scenario, world)
-    except ScenarioError:  # This separate error is reported when the run is assembled.
-        return None
-
-
-def _deadline_unreachable(scenario: Scenario, world: World) -> tuple[str, str] | None:
-    devices, steps = scenario.devices, scenario.client.local_steps
-    # With jitter, a client can meet the deadline by chance.
-    if devices is None or devices.deadline_s is None or devices.jitter or steps is None:
-        return None
-    fastest = steps / float(devices.clock(world).steps_per_s.max())
-    if fastest <= devices.deadline_s:
-        return None
-    text = f"the fastest device needs {fastest:g} s for {steps} steps, and deadline_s is {devices.deadline_s:g}"
-    return "devices", f"{text}: raise deadline_s, or steps_per_s"
+    steps = scenario.client.local_steps
+    return explain_absence(scenario.participation, scenario.devices, steps, world, scenario.rounds)
 
 
 def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -69,6 +54,22 @@ def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], 
                 f"has no effect, because there are only {between} evaluations between the first and the last",
             )
     yield from ((("strategy", key), text) for key, text in _ineffective_strategy_options(rule))
+    yield from _find_server_mismatches(scenario)
+
+
+def _find_server_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (key path, reason) for settings that do not act under the scenario's server as their names suggest."""
+    server, rule = scenario.buffered, scenario.strategy.rule
+    trace_s = getattr(scenario.participation, "round_s", None)
+    if server is None:
+        if rule is not None and rule.asynchronous:
+            text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
+            yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
+    elif server.is_simulated and isinstance(trace_s, int | float) and trace_s != server.round_s:
+        text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} virtual seconds"
+        yield ("participation", "round_s"), f"{text}; set server.round_s to the same value to replay it in real time"
+    elif server.arrivals is not None and scenario.devices is not None and scenario.devices.deadline_s is not None:
+        yield ("devices", "deadline_s"), "has no effect, because `server.arrivals` lists the updates that arrive"
 
 
 def _ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:

@@ -6,10 +6,13 @@ from typing import Any
 
 from fedsim.core import Rule, World
 from fedsim.models.lora import find_lora
+from fedsim.scenario.checks.absence import explain_absence
 from fedsim.scenario.checks.consistency import ask_config
 from fedsim.scenario.checks.triggers import Found, about
 
 BUFFERED = "server.kind=buffered"
+ALL_ROUNDS = 10**9
+"""Stands for all rounds of a participation process, because a server step can last any number of them."""
 
 
 @about(BUFFERED)
@@ -37,6 +40,19 @@ def check_updates_can_arrive(server: Any, devices: Any, faults: Any) -> Found:
     for kind in ("crash", "message_loss") if faults is not None and server.is_simulated else ():
         if getattr(faults, kind) == 1:
             yield ("faults", kind), "every update is lost, so the server's buffer can never fill"
+
+
+@about(BUFFERED)
+def check_some_client_delivers(
+    seed: int, data: Any, server: Any, participation: Any, devices: Any, client: Any, folder: str
+) -> Found:
+    """Reject availability and deadlines under which no update ever arrives."""
+    if not server.is_simulated or data.num_clients is None:
+        return
+    world = World(seed, data.num_clients, folder=folder)
+    if (found := explain_absence(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
+        section, why = found
+        yield ("server", "buffer"), f"the buffer can never fill, because of `{section}`: {why}"
 
 
 @about(BUFFERED)

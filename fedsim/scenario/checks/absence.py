@@ -1,0 +1,31 @@
+"""Find settings under which it is certain that no client delivers an update."""
+
+from __future__ import annotations
+
+from fedsim.core import ScenarioError, World
+from fedsim.participation.config import Participation
+from fedsim.participation.devices import Devices
+
+
+def explain_absence(
+    participation: Participation, devices: Devices | None, local_steps: int | None, world: World, rounds: int
+) -> tuple[str, str] | None:
+    """Return (section, reason) if no client can deliver in the first `rounds` rounds of `participation`, else None."""
+    try:
+        why = participation.nobody_comes(world, rounds)
+        if why is not None:
+            return "participation", why
+        return _explain_missed_deadline(devices, local_steps, world)
+    except ScenarioError:  # This separate error is reported by another check, or when the run is assembled.
+        return None
+
+
+def _explain_missed_deadline(devices: Devices | None, steps: int | None, world: World) -> tuple[str, str] | None:
+    # With jitter, a client can meet the deadline by chance.
+    if devices is None or devices.deadline_s is None or devices.jitter or steps is None:
+        return None
+    fastest = steps / float(devices.clock(world).steps_per_s.max())
+    if fastest <= devices.deadline_s:
+        return None
+    text = f"the fastest device needs {fastest:g} s for {steps} steps, and deadline_s is {devices.deadline_s:g}"
+    return "devices", f"{text}: raise deadline_s, or steps_per_s"
