@@ -93,3 +93,9 @@ def test_an_invalid_request_names_the_rule(tmp_path, rule):
 
 def test_the_median_passes_the_conformance_checks():
     assert [law for law in conformance.LAWS if not law(row_rules.Median()).holds] == []
+
+
+def test_checks_of_sums_do_not_apply_to_a_rule_without_sums():
+    verdicts = {verdict.law: verdict for verdict in (law(row_rules.Median()) for law in conformance.LAWS)}
+    assert not verdicts["adds up"].applies
+    assert not verdicts["who replies"].applies
