@@ -42,7 +42,7 @@ def adds_up(rule: Rule) -> Verdict:
         made = {name: np.ones_like(now.memories[DELTA])[clients] * (clients[:, None] + 0.3) for name in names}
         for name, one in sums.items():
             if not isinstance(one, Asked):
-                seen = f"{name!r} is a {type(one).__name__}, neither LinearSum nor Dot, nor a request for rows"
+                seen = f"{name!r} is a {type(one).__name__}; use LinearSum, Dot, ClientRows or ClientDots"
                 return Verdict("adds up", holds=False, seen=seen)
             if not all(np.isfinite(part).all() for part in one.coefficients):
                 return Verdict("adds up", holds=False, seen=f"{name!r} has coefficients that are not finite")
@@ -56,7 +56,9 @@ def adds_up(rule: Rule) -> Verdict:
             worst = max(worst, float(np.abs(whole - split).max()))
     if not count:
         return not_applicable("adds up", "the rule requests no sum over the participants")
-    return Verdict("adds up", worst < NEAR, f"{count} sums over three nodes are at most {worst:.1e} off the whole")
+    return Verdict(
+        "adds up", worst < NEAR, f"splitting {count} sums over three nodes changes them by at most {worst:.1e}"
+    )
 
 
 def _compute_node_sum(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: int) -> Vector:
@@ -76,9 +78,9 @@ def stands_alone(rule: Rule) -> Verdict:
             rest = np.flatnonzero(clients != left_out)
             whole, fewer = (rule.ask(now.rule, Cohort(round, some)) for some in (clients, clients[rest]))
             for name, one in whole.items():
-                full, less = _of_each(one), _of_each(fewer.get(name))
+                full, less = _get_coefficient_vectors(one), _get_coefficient_vectors(fewer.get(name))
                 for part, values in full.items():
-                    expected = values[rest] if len(values) == len(clients) and _by_cohort(one) else values
+                    expected = values[rest] if len(values) == len(clients) and _sums_over_cohort(one) else values
                     compared += 1
                     if part not in less or not np.array_equal(expected, less[part]):
                         seen = (
@@ -88,15 +90,15 @@ def stands_alone(rule: Rule) -> Verdict:
                         return Verdict("who replies", holds=False, seen=seen)
     if not compared:
         return not_applicable("who replies", "the rule's requests have no coefficients")
-    return Verdict("who replies", holds=True, seen=f"{compared} vectors of coefficients, each with one client less")
+    return Verdict("who replies", holds=True, seen=f"removing a client changed none of {compared} coefficient vectors")
 
 
-def _of_each(one: Any) -> dict[str, Vector]:
+def _get_coefficient_vectors(one: Any) -> dict[str, Vector]:
     found = {name: getattr(one, name, None) for name in ("fresh", "stale", "weights", "selected")}
     return {name: value for name, value in found.items() if value is not None}
 
 
-def _by_cohort(one: Asked) -> bool:
+def _sums_over_cohort(one: Asked) -> bool:
     return one.over == "cohort"
 
 
@@ -120,7 +122,7 @@ def moves_by_its_coefficients(rule: Rule) -> Verdict:
             expected = expected + used.stale @ now.memories[DELTA]
         moved = after.params - now.params
         worst = max(worst, float(np.abs(moved - rule.server_rate(after.round) * expected).max()))
-    return Verdict("linear", worst < NEAR, f"at most {worst:.1e} off its coefficients in {len(COHORTS)} rounds")
+    return Verdict("linear", worst < NEAR, f"updates match their coefficients to {worst:.1e} in {len(COHORTS)} rounds")
 
 
 def is_unbiased(rule: Rule) -> Verdict:
@@ -147,4 +149,4 @@ def is_unbiased(rule: Rule) -> Verdict:
         if update is not None:
             mean += float(np.prod(np.where(present, CHANCES, 1 - np.array(CHANCES)))) * update
     off = float(np.abs(mean - people.weights @ deltas).max())
-    return Verdict("unbiased", off < NEAR, f"the mean over 32 cohorts is {off:.1e} off sum_i a_i delta_i")
+    return Verdict("unbiased", off < NEAR, f"the expected update over all 32 cohorts has a bias of {off:.1e}")
