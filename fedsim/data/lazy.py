@@ -44,7 +44,7 @@ class ExampleReader(Protocol):
         """Whether it runs user code that may draw from the global generators of Python, NumPy or PyTorch."""
 
     def reading(self) -> AbstractContextManager[Any]:
-        """Return the context that surrounds the `read` calls of one batch."""
+        """Return the context manager that surrounds the `read` calls of one batch."""
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
         """Return the features of a row. Random draws depend only on `key`. Raises `ExampleError`."""
@@ -95,7 +95,7 @@ class LazyArray:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """(n, *example_shape)."""
+        """The number of examples, followed by the shape of one example."""
         return len(self), *self.example_shape
 
     @property
@@ -139,11 +139,11 @@ class LazyData(Partitioned):
 
     @property
     def features(self) -> LazyArray:
-        """`x` with its real type."""
+        """The features `x`, typed as a `LazyArray`."""
         return cast("LazyArray", self.x)
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Read examples without training transforms; see `ClientData.rows`."""
+        """Read the examples at `positions` (C, B) of the C `clients`, without training transforms."""
         index = self.index_of(clients, positions)
         return Examples(self.features[index], self.y[index])
 

@@ -55,7 +55,7 @@ class HubRows:
 
 @dataclass
 class DatasetReader:
-    """A `Reader` of several datasets, whose items are numbered consecutively.
+    """An `ExampleReader` of several datasets, whose items are numbered consecutively.
 
     Attributes
     ----------
@@ -97,7 +97,7 @@ class DatasetReader:
             yield
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
-        """Return the features of a row; see `Reader.read`. The dataset's own transforms apply in any case."""
+        """Return the features of a row. The dataset's own transforms apply in both training and evaluation."""
         number, place = self._locate(row)
         dataset = self.datasets[number]
         if self.uses_global_generators:

@@ -1,6 +1,6 @@
 """Custom datasets: a function, class or object that provides examples in a form that `reading.conversion` accepts.
 
-The user's code receives its own options by name, and those of `GIVEN` that its signature names.
+The user's code receives its own options by name, and any of fedsim's arguments (`GIVEN`) that it declares.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
         if lacking:
             text = f"returns client data that lack {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
-        return _make_rows_reproducible(_own_clients(config, plugin_ref, found), plugin_ref, seed)
+        return _make_rows_reproducible(_check_custom_client_data(config, plugin_ref, found), plugin_ref, seed)
     columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMNS})
     owner = config.partition.column if isinstance(config.partition, Natural) else None
     try:
@@ -191,7 +191,7 @@ def _own_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> A
     return marks
 
 
-def _own_clients(config: CustomData, plugin_ref: PluginRef, found: ClientData) -> ClientData:
+def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, found: ClientData) -> ClientData:
     if config.clients not in (None, found.num_clients):
         text = f"returns data for {found.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.place}: {text}")

@@ -122,7 +122,7 @@ class Table:
 
     @property
     def text_columns(self) -> dict[str, str]:
-        """The columns for a tokenizer, by key."""
+        """The names of the columns to tokenize, by their keys: `text`, or `prompt` and `response`."""
         named = {"text": self.text, "prompt": self.prompt, "response": self.response}
         return {key: name for key, name in named.items() if name is not None}
 
@@ -338,7 +338,7 @@ def _is_regression(label: LabelColumn, answers: str | None) -> bool:
 
 
 def _column_error(error: ReadError, main: Path) -> ColumnError:
-    """Return an error of the reader under the key that resolves it."""
+    """Convert a read error to a ColumnError at the `data` key that the user can set to fix it."""
     key = error.option or ("path" if error.path == main else "test_path")
     place = f"line {error.line} of {error.path}:" if error.line else str(error.path)
     advice = f"; or set `data.{key}`" if key == "encoding" else ""

@@ -66,7 +66,7 @@ class Complete(Topology):
     kind: Literal["complete"] = "complete"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return all arcs."""
+        """Return the complete graph."""
         everyone = np.arange(world.num_clients, dtype=np.int64)
         return build_directed(
             world.num_clients, *(ends.ravel() for ends in np.meshgrid(everyone, everyone, indexing="ij"))
@@ -288,7 +288,7 @@ class Edges(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class OnePeerExponential(Topology):
-    """In each round, every client receives from the one 1, 2, 4, ... places away (Ying et al. 2021).
+    """In each round, each client receives from one peer, at a distance of 1, 2, 4, ... in turn (Ying et al. 2021).
 
     With 2^k clients, the models reach exact consensus in k rounds.
     """

@@ -99,7 +99,7 @@ class Participation(ABC):
         yield from self.modifier_problems_in(world)
 
     def _check_modulation(self, modulation: Modulation, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the modulation does not fit the p_i. Randomly drawn p_i are checked at run time."""
+        """Yield (key, message) if the modulation does not fit the probabilities. Drawn ones are checked at run time."""
         try:
             found = self.bare(world)
         except ScenarioError:  # the process's own problems are reported elsewhere

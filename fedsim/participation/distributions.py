@@ -1,6 +1,6 @@
 """Participation probabilities p_i: a number, a list, or a distribution (`law:`) that draws one for each client.
 
-Distributions draw for the clients in order, from a stream keyed by the seed. All strategies of a comparison therefore
+Distributions draw for the clients in order, from a seeded generator. All strategies of a comparison therefore
 get the same p_i, and adding a client does not change those of the others. p_i = 0 is rejected, because no method can
 correct for a client that never takes part.
 """
@@ -54,7 +54,7 @@ class LabelDirichlet(Law):
     """The lower bound of p_i."""
 
     def draw(self, world: World) -> Vector:
-        """Return the probabilities (N,); needs the world's label counts."""
+        """Return each client's probability (N,). It needs the clients' label counts in `world`."""
         counts = np.zeros((0, 0)) if world.label_counts is None else np.asarray(world.label_counts(), dtype=np.float64)
         if counts.shape[1] == 0:
             raise ScenarioError("participation.probabilities: label_dirichlet needs a dataset with labels")
@@ -67,7 +67,7 @@ class LabelDirichlet(Law):
 
 @dataclass(frozen=True, kw_only=True)
 class TwoLevel(Law):
-    """The first round(share * N) clients have p_i = high, the others low."""
+    """Two probabilities: the first round(share * N) of the N clients get `high`, and the others get `low`."""
 
     law: Literal["two_level"] = "two_level"
     share: Annotated[float, Ge(0), Le(1)] = 0.5
@@ -89,7 +89,7 @@ class TwoLevel(Law):
 
 @dataclass(frozen=True, kw_only=True)
 class Beta(Law):
-    """p_i = max(min, a draw of Beta(a, b)), independent over clients."""
+    """Each client's probability is an independent draw from Beta(a, b), raised to at least `min`."""
 
     law: Literal["beta"] = "beta"
     a: Annotated[float, Gt(0)] = 2.0
@@ -106,7 +106,7 @@ class Beta(Law):
 
 @dataclass(frozen=True, kw_only=True)
 class UniformLaw(Law):
-    """p_i uniform between low and high, independent over clients."""
+    """Each client's probability is drawn independently and uniformly between `low` and `high`."""
 
     law: Literal["uniform"] = "uniform"
     low: Probability = 0.02

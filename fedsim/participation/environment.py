@@ -142,5 +142,9 @@ def hash_so_far(process: Process, rounds: int) -> ScheduleHash:
 
 
 def schedule_hash(process: Process, rounds: int) -> str:
-    """Return the hash of rounds 1..`rounds`, the `schedule_hash` of a run and the `hash` of a schedule file."""
+    """Return the SHA-256 of the cohorts that a participation process selects in rounds 1..`rounds`.
+
+    A run reports this value as `schedule_hash`, and a schedule file stores it as `hash`. Two runs with the same value
+    had the same clients scheduled in every round.
+    """
     return hash_so_far(process, rounds).hexdigest()

@@ -101,9 +101,10 @@ def _measure_period_misfit(there: Presence, period: int) -> tuple[float, int]:
 
 
 def fit_sine(there: Presence) -> FittedProcess:
-    """Fit p (a sin(2 pi t / P) + 1 - a) to the shares present, by least squares: linear in p a and p (1 - a) given P.
+    """Fit a sine wave to the share of available clients in each round t, by least squares.
 
-    P is the period with the smallest sum of squares. Standard errors are those of the linear fit.
+    The model is p (a sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P. Given P, it is linear
+    in p a and p (1 - a). P minimizes the sum of squares. Standard errors are those of the linear fit.
     """
     share = there.mean(axis=1)
     periods = np.arange(3, min(len(share) // 2, LONGEST) + 1)
@@ -128,7 +129,7 @@ def fit_sine(there: Presence) -> FittedProcess:
 
 
 def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
-    """Return the sum of squares, (p a, p (1 - a)) and their standard errors."""
+    """Fit a sine of one period. Return the squared error, its two coefficients and their standard errors."""
     t = np.arange(1, len(share) + 1)
     columns = np.stack([np.sin(2 * np.pi * t / period), np.ones(len(t))], axis=1)
     square = columns.T @ columns

@@ -58,11 +58,11 @@ class CustomProcess:
     def period(self) -> int | None:
         """The period of p_i(t) in rounds, or None if unknown. A period above 1 counts only with a method `expected`."""
         value = getattr(self.inner, "period", None)  # this may also be an unrelated option of the user's
-        return value if isinstance(value, int) and (value == 1 or (value > 1 and self._expects)) else None
+        return value if isinstance(value, int) and (value == 1 or (value > 1 and self._has_expected_method)) else None
 
     def expected(self, round: int) -> Vector | None:
         """Return p_i(t) of a round (N,), or None if the process does not provide it."""
-        if not self._expects:
+        if not self._has_expected_method:
             return self.probabilities if self.period == 1 else None
         with running_user_code(self.text, self.seed, round):
             value = self.inner.expected(round)
@@ -72,7 +72,7 @@ class CustomProcess:
         return found
 
     @property
-    def _expects(self) -> bool:
+    def _has_expected_method(self) -> bool:
         return callable(getattr(self.inner, "expected", None))
 
     def _build_error(self, text: str) -> PluginError:

@@ -41,7 +41,7 @@ def make_cohort_sampler(config: Participation, world: World, faults: Faults | No
     ------
     ScenarioError : the process replays a fixed history.
     """
-    _refuse_histories(config)
+    _reject_fixed_schedules(config)
     law = fix_one_time_draws(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
@@ -52,14 +52,14 @@ def make_cohort_sampler(config: Participation, world: World, faults: Faults | No
     return cohort
 
 
-def _refuse_histories(config: Participation) -> None:
+def _reject_fixed_schedules(config: Participation) -> None:
     if isinstance(config, REFUSED):
         raise ScenarioError(
             f"probe: needs random participation, but kind: {config.kind} is fixed; use a random kind such as bernoulli"
         )
     if isinstance(config, Groups | AllOf):
         for part in config.processes if isinstance(config, AllOf) else [group.process for group in config.groups]:
-            _refuse_histories(part)
+            _reject_fixed_schedules(part)
 
 
 def fix_one_time_draws(config: Participation, world: World, *, chained: bool = False) -> Participation:

@@ -1,6 +1,6 @@
 """Participation probabilities of periodic processes: the mean of p_i(t) over one period.
 
-A process whose `probabilities` hold in every round has `period = 1`. A periodic process has a longer `get_period` and a
+A process whose `probabilities` hold in every round has `period = 1`. A periodic process has a longer `period` and a
 method `expected(round)`, which returns P(i in S_t) given the run's one-time draws, such as each client's offset. For a
 process with neither, the probabilities of single rounds are unknown.
 """
@@ -31,7 +31,7 @@ def compute_common_period(periods: list[int | None]) -> int | None:
 
 
 def get_round_probabilities(process: Process, round: int) -> Vector | None:
-    """Return p_i(t) of a round (N,), None when it is not known."""
+    """Return each client's participation probability in a round (N,), or None if it is unknown."""
     value = getattr(process, "expected", None)
     if value is None:
         return process.probabilities if get_period(process) == 1 else None

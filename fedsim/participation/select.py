@@ -47,11 +47,11 @@ class SelectedProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
-        """Return min(size, available) ids, every subset of the available equally likely."""
+        """Return a uniform sample of `size` available clients, or all of them if there are fewer."""
         there = self.inner.cohort(round)
         if len(there) <= self.size:
             return there
@@ -59,19 +59,19 @@ class SelectedProcess:
         return np.sort(there[np.argsort(numbers, kind="stable")[: self.size]])
 
     @property
-    def _fixed(self) -> int | None:
+    def _inner_cohort_size(self) -> int | None:
         """The cohort size of the inner process, if it is constant and the clients are exchangeable."""
         found: int | None = getattr(self.inner, "fixed_size", None)
         return found
 
     @property
     def period(self) -> int | None:
-        """Rounds after which the process repeats, None when that is not known."""
+        """The number of rounds after which the process repeats, or None if it is unknown."""
         return rhythm.get_period(self.inner)
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) (N,), or None if the set of available clients is random."""
-        if self._fixed is not None:
+        """Return each client's probability in a round (N,), or None if the set of available clients is random."""
+        if self._inner_cohort_size is not None:
             return self.probabilities
         there = rhythm.get_round_probabilities(self.inner, round)
         if there is None or not ((there == 0) | (there == 1)).all():
@@ -83,6 +83,6 @@ class SelectedProcess:
     def probabilities(self) -> Vector | None:
         """The share of rounds in which each client takes part (N,), or None if it has no closed form."""
         own = self.inner.probabilities
-        if own is not None and self._fixed is not None:
-            return np.asarray(own * (min(self.size, self._fixed) / self._fixed), np.float64)
+        if own is not None and self._inner_cohort_size is not None:
+            return np.asarray(own * (min(self.size, self._inner_cohort_size) / self._inner_cohort_size), np.float64)
         return None if own is None else rhythm.compute_mean_probabilities(self)

@@ -32,7 +32,7 @@ class SpeedLaw(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class LogNormal(SpeedLaw):
-    """median * exp(sigma z) with z standard normal: a few devices are much faster, a few much slower."""
+    """Log-normal speeds, median * exp(sigma z) with z ~ N(0, 1): a few devices are much faster or much slower."""
 
     law: Literal["lognormal"] = "lognormal"
     median: Positive
@@ -47,7 +47,7 @@ class LogNormal(SpeedLaw):
 
 @dataclass(frozen=True, kw_only=True)
 class TwoSpeeds(SpeedLaw):
-    """The first round(share * N) clients have speed high, the others low."""
+    """Two speeds: the first round(share * N) of the N clients get `high`, and the others get `low`."""
 
     law: Literal["two_level"] = "two_level"
     share: Annotated[float, Ge(0), Le(1)] = 0.5
@@ -64,7 +64,7 @@ class TwoSpeeds(SpeedLaw):
 
 @dataclass(frozen=True, kw_only=True)
 class UniformSpeeds(SpeedLaw):
-    """Uniform between low and high, independent over clients."""
+    """Each client's speed is drawn independently and uniformly between `low` and `high`."""
 
     law: Literal["uniform"] = "uniform"
     low: Positive
@@ -98,7 +98,7 @@ def speed_problems(speeds: Speeds) -> Iterator[tuple[str, str]]:
 
 
 def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Vector:
-    """Return the speeds (N,) for the option `name`. Each option has its own random stream."""
+    """Return the speeds (N,) for the option `name`. Each option has its own random generator."""
     if isinstance(speeds, SpeedLaw):
         return np.asarray(speeds.draw(stream(seed, f"devices.{name}"), num_clients), dtype=np.float64)
     return np.broadcast_to(np.asarray(speeds, dtype=np.float64), (num_clients,)).copy()

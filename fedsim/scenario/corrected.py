@@ -1,7 +1,7 @@
 """Results that a later version computes differently, because an earlier version was wrong.
 
 A correction does not change the scenario hash, so stored runs still open and resume. This table lets `resume`,
-`verify` and studies say that a stored run is affected. Each entry also stands under Numerics in the changelog.
+`verify` and studies report that a stored run is affected. Each entry is also listed under Numerics in the changelog.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fedsim.strategies.fednova import FedNova
 
 @dataclass(frozen=True)
 class CorrectedResult:
-    """A correction that applies to runs that began before the run folder had the format `since`."""
+    """A numerical fix. It affects runs that began with a run folder format older than `since`."""
 
     since: int
     applies: Callable[[Scenario], bool]

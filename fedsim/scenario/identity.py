@@ -36,9 +36,12 @@ NOT_HASHED = frozenset(
 
 
 def read_inputs(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[HashedInput, ...]:
-    """Return every input file of a scenario with the hash of its content; see `config.inputs.content`.
+    """Return every input file of a scenario with the hash of its content.
 
-    `known` are the inputs that a stored run recorded.
+    Parameters
+    ----------
+    scenario : the scenario whose files are read.
+    known : the inputs that a stored run recorded, if the result will be compared with that run.
 
     Raises
     ------

@@ -65,16 +65,49 @@ def load(path: str | os.PathLike[str], overrides: Overrides = ()) -> Scenario:
 
 
 def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: str | None = None) -> Scenario:
-    """Build and validate a scenario from a mapping. Overrides and errors are as in `load`.
+    """Build and validate a scenario from a mapping.
 
-    The mapping may contain NumPy numbers, tuples and paths. Relative input paths are resolved against `folder`, by
-    default the working directory.
+    Parameters
+    ----------
+    mapping : the keys of a scenario file. The values may include NumPy numbers, tuples and paths.
+    overrides : values that replace the scenario's, as text (`a.b=c`) or as (dotted key, value) pairs.
+    folder : the folder that relative input paths are resolved against. The default is the working directory.
+
+    Raises
+    ------
+    ScenarioError : the mapping or an override is invalid. The error lists all problems.
+
+    Examples
+    --------
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> scenario.rounds, scenario.num_clients
+    (5, 4)
     """
     return _validate(_with_objects(read_mapping(mapping, overrides, folder)))
 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
-    """Return a new scenario with the overrides applied to the original input, so that defaults are computed again."""
+    """Return a copy of a scenario with some values replaced.
+
+    The overrides are applied to the original input, so defaults that depend on them are computed again.
+
+    Parameters
+    ----------
+    scenario : the scenario to start from. It is not changed.
+    overrides : values that replace the scenario's, as text (`a.b=c`) or as (dotted key, value) pairs.
+
+    Raises
+    ------
+    ScenarioError : the new scenario is invalid. The error lists all problems.
+
+    Examples
+    --------
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> override(scenario, ["client.lr=0.5"]).client.lr
+    0.5
+    """
     return _validate(_reread_with_overrides(scenario, overrides))
 
 
@@ -96,7 +129,25 @@ def quick_form(scenario: Scenario) -> Scenario:
 def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides = ()) -> list[Scenario]:
     """Return one scenario for each combination of the `sweep:` values, with the last key varying fastest.
 
-    Each scenario is validated and has no sweep itself. Without a sweep, the list has one scenario.
+    Parameters
+    ----------
+    source : a scenario, the path of its file, or a mapping with its keys.
+    overrides : values that replace the scenario's, as text (`a.b=c`) or as (dotted key, value) pairs.
+
+    Returns
+    -------
+    Validated scenarios that have no sweep themselves. Without a sweep, the list has one scenario.
+
+    Raises
+    ------
+    ScenarioError : the source or a combination is invalid, or there are too many combinations.
+
+    Examples
+    --------
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> [run.seed for run in expand(scenario, [("sweep", {"seed": [1, 2]})])]
+    [1, 2]
     """
     if isinstance(source, Scenario):
         raw = _reread_with_overrides(source, overrides)

@@ -353,7 +353,13 @@ def apply_values(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawSce
 
 
 def plain_text(text: str) -> Any:
-    """Parse YAML text into plain values. Problems in the text are ignored."""
+    """Parse YAML text into dicts, lists and scalars. Errors in the text are ignored.
+
+    Examples
+    --------
+    >>> plain_text("{lr: 0.1, hidden: [32]}")
+    {'lr': 0.1, 'hidden': [32]}
+    """
     root = document.read(text.encode(), "", "--set").root
     return None if root is None else to_plain_value(root)
 

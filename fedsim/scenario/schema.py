@@ -93,7 +93,7 @@ def _build_string_schema(description: str) -> Schema:
 
 
 def schema_text(things: Things = ()) -> str:
-    """Return the schema as the text of a file."""
+    """Return the result of `json_schema` as JSON text, as it is stored in scenarios/schema.json."""
     return json.dumps(json_schema(things), indent=1, ensure_ascii=False) + "\n"
 
 
@@ -144,12 +144,12 @@ def _build_key_schema(allowed: AllowedValues, definitions: dict[str, Schema], th
         known = [*allowed.members.values(), *_select_plugin_configs(allowed, things)]
         members = [_build_reference(cls, definitions, allowed.key, things) for cls in known]
         if allowed.extension_point is not None and allowed.key is not None:
-            members.append(_any_reference(allowed.key, allowed.extension_point, [*allowed.members], things))
+            members.append(_build_plugin_schema(allowed.key, allowed.extension_point, [*allowed.members], things))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
         if allowed.spelled is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
             choices.append({"title": SHORT, "type": "string", "examples": list(allowed.members)})
         if allowed.otherwise is not None:
-            choices.append(_of_default(allowed, definitions, things))
+            choices.append(_build_default_choice_schema(allowed, definitions, things))
     if allowed.item is not None:
         items: Schema = {
             "type": "array",
@@ -169,7 +169,7 @@ def _dump_leaf_schema(validator: TypeAdapter[Any]) -> str:
     return json.dumps(validator.json_schema())
 
 
-def _of_default(allowed: AllowedValues, definitions: dict[str, Schema], things: Things) -> Schema:
+def _build_default_choice_schema(allowed: AllowedValues, definitions: dict[str, Schema], things: Things) -> Schema:
     """Return the schema for the default choice's options, which may be given without its tag."""
     assert allowed.members is not None, "a default is one of several"
     found = _build_object_schema(allowed.members[str(allowed.otherwise)], definitions, allowed.key, things) | {
@@ -189,7 +189,7 @@ def _select_plugin_configs(allowed: AllowedValues, things: Things) -> list[type]
     ]
 
 
-def _any_reference(key: str, extension_point: ExtensionPoint, words: list[str], things: Things) -> Schema:
+def _build_plugin_schema(key: str, extension_point: ExtensionPoint, words: list[str], things: Things) -> Schema:
     """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
     word: Schema = {"type": "string", "pattern": ":"}
     shown = [keys_of(cls)[key].default for cls in things if vars(cls)["extension_point"].group == extension_point.group]

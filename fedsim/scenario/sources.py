@@ -50,7 +50,17 @@ def _iterate_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tu
 
 
 def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
-    """Return the error with FILE:LINE:COL added to each line, using the key that the line starts with."""
+    """Add FILE:LINE:COL to each line of an error, so that the user can find the setting in the scenario.
+
+    Parameters
+    ----------
+    scenario : the scenario that caused the error.
+    error : an error whose lines start with a dotted key, as in `data.path: ...`.
+
+    Returns
+    -------
+    A new error, or the same one if it already has locations or the scenario has no recorded source.
+    """
     if error.problems or scenario.origin is None:
         return error
     sections = {f.name for f in fields(Scenario)}

@@ -14,7 +14,16 @@ from fedsim.scenario.yaml_reader import resolve
 
 
 def to_mapping(scenario: Scenario) -> dict[str, Any]:
-    """Return the scenario as dicts, lists and scalars, including defaults. This is the inverse of `from_dict`."""
+    """Return the scenario as dicts, lists and scalars, including defaults. This is the inverse of `from_dict`.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> to_mapping(scenario)["data"]["clients"]
+    4
+    """
     mapping = plain_value(scenario)
     assert isinstance(mapping, dict)
     return mapping
@@ -51,7 +60,16 @@ _Dumper.add_multi_representer(str, _represent_string)
 
 
 def dump(scenario: Scenario) -> str:
-    """Return YAML text that loads to an equal scenario from any folder. Values implied by a preset are omitted."""
+    """Return YAML text that loads to an equal scenario from any folder. Values implied by a preset are omitted.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> dump(scenario).splitlines()[0]
+    'name: demo'
+    """
     mapping = {key: value for key, value in plain_value(scenario, preset=False).items() if value is not None}
     return yaml.dump(mapping, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
 

@@ -37,7 +37,7 @@ _CHUNK_CELLS = 1 << 16
 
 @dataclass(frozen=True)
 class Dialect:
-    """What the user has said about a file's format. None means that the reader detects it."""
+    """The format options that the user gave for a file. None means that the reader detects it."""
 
     encoding: str | None = None
     delimiter: str | None = None
@@ -99,7 +99,7 @@ def matching_columns(names: Sequence[str], name: str) -> list[int]:
 
 
 def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCandidate]:
-    """Open a file and return the ways to split it, the likeliest first.
+    """Open a file and return its candidate readings, one per delimiter or sheet, the likeliest first.
 
     Raises
     ------

@@ -21,7 +21,7 @@ _FRACTION = re.compile(r"\s*[-+]?[0-9]*[.,][0-9]+\s*")
 
 @dataclass(frozen=True)
 class TableHeader:
-    """Where a table starts, under one way of splitting the file.
+    """Where a table starts, for one candidate delimiter or sheet.
 
     Attributes
     ----------
@@ -40,7 +40,7 @@ class TableHeader:
 
     @property
     def score(self) -> tuple[bool, bool, float]:
-        """The key by which the best way of splitting the file is chosen."""
+        """The sort key by which the best delimiter or sheet is chosen."""
         return self.is_match, len(self.names) > 1, self.regularity
 
 

@@ -110,7 +110,7 @@ class NumberParser:
     def _mark_of_file(self, *, has_comma: bool) -> DecimalMark | None:
         if self._marks is None:
             others = (column for column in range(len(self._cells.names)) if column not in self._identifiers)
-            self._marks = {mark for column in others if (mark := _shown_mark(self._cells.get_column(column)))}
+            self._marks = {mark for column in others if (mark := _detect_decimal_mark(self._cells.get_column(column)))}
         delimiter = self._cells.delimiter
         if not has_comma:
             # Spreadsheets write semicolons where the comma is the decimal mark. Elsewhere, 1.234 is what it seems.
@@ -159,7 +159,7 @@ def _read(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
     return NumericColumn(values, np.array([one is None for one in plain], bool), mark)
 
 
-def _shown_mark(cells: Sequence[str]) -> DecimalMark | None:
+def _detect_decimal_mark(cells: Sequence[str]) -> DecimalMark | None:
     """Return the decimal mark that a column of numbers shows, or None."""
     readings = _parse_candidate_readings([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]

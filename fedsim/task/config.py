@@ -17,7 +17,7 @@ AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, plugin.LOSS)]
 AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.expand_metric_name)]
 
 _TASKS = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
-"""How error messages name each value of `Answer`."""
+"""How error messages name each kind of model output."""
 
 
 @dataclass(frozen=True, kw_only=True)

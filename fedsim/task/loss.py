@@ -59,7 +59,7 @@ class Loss(ABC):
         return (output.reshape(y.shape), y) if output.numel() == y.numel() else (output, y)
 
     def mean(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the mean loss of a batch, ()."""
+        """Return the mean loss of a batch as a scalar tensor."""
         return self.of(output, y).mean()
 
     def counted(self, y: Tensor) -> Tensor:
@@ -72,7 +72,7 @@ class Loss(ABC):
         return torch.ones(len(y), device=y.device)
 
     def reweigh(self, y: Tensor, scale: Tensor) -> Tensor:
-        """Return the `scale` (A, B) of A batches with targets (A, B, ...), adjusted so that `weighted` is `mean`."""
+        """Adjust the example weights `scale` (A, B) of A batches of size B, so that `weighted` gives the batch mean."""
         return scale
 
     def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
@@ -96,7 +96,7 @@ class Loss(ABC):
         return None
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weighted losses (A,) of A clients, and their gradient E (A, B, K) with respect to the outputs.
+        """Return the weighted losses (A,) of A clients, and their gradient (A, B, K) for B examples and K outputs.
 
         `logits` (A, B, K) are the outputs before adding `bias` (A, K). `y` is (A, B, ...), and `scale` is (A, B) or (1,
         B).
@@ -116,7 +116,7 @@ class MaskableLoss(Loss):
         return share_unmasked(y) if holds_tokens(y) else super().counted(y)
 
     def mean(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the mean loss over the batch's unmasked tokens, (); 0 if it has none."""
+        """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
         if not holds_tokens(y):
             return super().mean(output, y)
         shares = self.counted(y)

@@ -37,9 +37,9 @@ class TaskMetric(ABC):
     better: ClassVar[Literal["higher", "lower"] | None]
     """Whether higher or lower values are better; None if neither."""
     unit: ClassVar[str] = "1"
-    """Its unit; 1 for a pure number."""
+    """The metric's unit; 1 if it has none."""
     signed: ClassVar[bool] = False
-    """Whether it may be negative."""
+    """Whether the metric can be negative."""
     most: ClassVar[float] = inf
     """The largest possible value."""
     of: ClassVar[tuple[Answer, ...]]
@@ -47,7 +47,7 @@ class TaskMetric(ABC):
 
     @property
     def name(self) -> str:
-        """Its name, as in `test_<name>`."""
+        """The metric's name, as in `test_<name>`."""
         return self.kind
 
     @property

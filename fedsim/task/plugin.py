@@ -136,10 +136,10 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     }
     if all(callable(getattr(whose, name, None)) for name in ("update", "compute", "reset")):
         options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
-        methods |= _of_torchmetrics(plugin_ref)
+        methods |= _build_torchmetrics_methods(plugin_ref)
     elif all(callable(getattr(whose, name, None)) for name in ("measure", "value")):
         options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
-        methods |= _adding_up(plugin_ref, whose)
+        methods |= _build_accumulator_methods(plugin_ref, whose)
     else:
         call, options = _make_function_factory(extension_point, plugin_ref)
         methods |= _build_mean_metric(plugin_ref) | {"call": _make_guarded_property(call, plugin_ref, "call")}
@@ -245,7 +245,7 @@ def _build_mean_metric(plugin_ref: PluginRef) -> dict[str, Any]:
     return {"measure": measure, "value": value}
 
 
-def _adding_up(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
+def _build_accumulator_methods(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
     """Return the config methods for a user's class with `measure`, `value` and optionally `add`."""
     inner = _make_guarded_property(
         lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
@@ -274,7 +274,7 @@ def _adding_up(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
     return {"inner": inner, "measure": measure, "add": add, "value": value}
 
 
-def _of_torchmetrics(plugin_ref: PluginRef) -> dict[str, Any]:
+def _build_torchmetrics_methods(plugin_ref: PluginRef) -> dict[str, Any]:
     """Return the config methods for a torchmetrics metric. It receives all batches at the end, in order."""
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:

@@ -62,7 +62,7 @@ class Shakespeare:
             yield "dataset", source.missing()
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the plays, by their names."""
+        """Return the file of each play by its name, so that the scenario hash can cover it."""
         return {"dataset": self._find_play_files()}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:

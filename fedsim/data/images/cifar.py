@@ -70,7 +70,7 @@ class CifarFiles(ABC):
         yield from (("path", message) for message in wrong)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the files by their roles."""
+        """Return the data files by name, so that the scenario hash can cover their contents."""
         names = (name.removesuffix(".bin") for name in _NAMES[self.labels])
         return {"path": dict(zip(names, find_all(*self._find_files(folder)), strict=True))}
 
@@ -131,7 +131,7 @@ class Cifar(CifarFiles):
 
     @property
     def labels(self) -> int:
-        """10 or 100."""
+        """The number of classes: 10 or 100."""
         return self.classes
 
 

@@ -20,5 +20,5 @@ class Cifar10(CifarFiles):
 
     @property
     def labels(self) -> int:
-        """10."""
+        """The number of classes, 10."""
         return 10

@@ -20,5 +20,5 @@ class Cifar100(CifarFiles):
 
     @property
     def labels(self) -> int:
-        """100."""
+        """The number of classes, 100."""
         return 100

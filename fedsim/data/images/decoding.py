@@ -28,13 +28,13 @@ _AREAS, _ASPECTS, _ATTEMPTS = (0.08, 1.0), (3 / 4, 4 / 3), 10
 
 @dataclass(frozen=True, eq=False)
 class ImageReader:
-    """A `Reader` of image files. It returns RGB bytes of shape (3, size, size).
+    """An `ExampleReader` of image files. It returns RGB bytes of shape (3, size, size).
 
     Attributes
     ----------
     folder : an absolute path, which must be valid on every host.
     names : (n,) the files' paths below the folder, as bytes in one array so that hosts can share it.
-    size, crop, flip : see `ImageFolder`.
+    size, crop, flip : the output size in pixels, the kind of crop, and whether training images are randomly flipped.
     """
 
     folder: str
@@ -45,7 +45,7 @@ class ImageReader:
     uses_global_generators: ClassVar[bool] = False
 
     def reading(self) -> AbstractContextManager[None]:
-        """Return an empty context, because each read has its own generator."""
+        """Return a context manager that does nothing, because each read has its own random generator."""
         return nullcontext()
 
     def read(self, row: int, key: int, *, training: bool) -> npt.NDArray[np.uint8]:

@@ -61,7 +61,7 @@ class IdxFiles(ABC):
         yield from ((self.key, message) for message in wrong)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the four files by their roles."""
+        """Return the image and label files of the training and test sets, for the scenario hash."""
         found = find_all(self.place(folder), self._list_file_names())
         return {self.key: dict(zip(_ROLES, found, strict=True))}
 

@@ -227,14 +227,14 @@ def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tok
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
         if not np.isfinite(x).all():
-            raise ScenarioError(f"data.path: {source}: {not_finite(name, _first_bad(x))}")
+            raise ScenarioError(f"data.path: {source}: {not_finite(name, _find_first_nonfinite_row(x))}")
     if x.ndim == 1:
         return x[:, None]
     return x[:, None] if x.ndim == 3 else x
 
 
 BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subtract their minimum"
-"""The message for a `find_imprecise_columns` column."""
+"""The error message for a column whose values float32 cannot tell apart."""
 
 
 def find_imprecise_columns(x: Array) -> Any:
@@ -258,14 +258,14 @@ def not_finite(name: str, row: int) -> str:
 
 def _read_column(source: str, arrays: Mapping[str, Array], name: str) -> Array:
     values = arrays[name]
-    row = _first_broken(values)
+    row = _find_first_noninteger_row(values)
     if row is not None:
         text = f"{name} in {source} should be integers or text, got {values[row]} in row {row}"
         raise ScenarioError(f"data.partition.column: {text}")
     return values.astype(np.int64) if values.dtype.kind == "f" else values
 
 
-def _first_broken(values: Array) -> int | None:
+def _find_first_noninteger_row(values: Array) -> int | None:
     """Return the first row of a float array that is not a whole number of at most 2**53, or None."""
     if values.dtype.kind != "f":
         return None
@@ -277,5 +277,5 @@ def _describe_array(array: Array | ArrayHeader) -> str:
     return f"{array.dtype} of shape {array.shape}"
 
 
-def _first_bad(x: Array) -> int:
+def _find_first_nonfinite_row(x: Array) -> int:
     return int(np.flatnonzero(~np.isfinite(x).reshape(len(x), -1).all(axis=1))[0])

@@ -90,7 +90,7 @@ def _is_tabular(found: Any) -> bool:
 
 def _convert_to_arrays(found: Any, columns: ColumnNames) -> GivenArrays:
     if isinstance(found, list):
-        return _of_clients(found, columns)
+        return _convert_client_list(found, columns)
     if isinstance(found, tuple):
         if len(found) == 2 and all(map(_holds_examples, found)):
             return _with_test_set(*found, columns)
@@ -116,11 +116,11 @@ def _convert_to_arrays(found: Any, columns: ColumnNames) -> GivenArrays:
             else _with_own_tests(GivenArrays(arrays, natural=True), _convert_test_sets(tests, columns))
         )
     if is_frame(found):
-        return _of_frame(found, columns)
+        return _convert_frame(found, columns)
     if is_hub(found):
-        return _of_hub(found, columns)
+        return _convert_hub_dataset(found, columns)
     if is_items(found):
-        return _of_items(found)
+        return _convert_map_dataset(found)
     raise InvalidPluginError(f"must return {ALLOWED}; got {type(found).__name__}")
 
 
@@ -159,12 +159,12 @@ def _with_test_set(first: Any, second: Any, columns: ColumnNames) -> GivenArrays
     held = [str(name) for name in getattr(second, "columns", getattr(second, "column_names", ()))]
     train = _convert_to_arrays(first, columns)
     test = _convert_to_arrays(second, columns if columns.client in held else replace(columns, client=None))
-    test = _in_order("the test part", test, train)
+    test = _reorder_columns("the test part", test, train)
     named = {"x_test": test.arrays["x"], "y_test": test.arrays["y"]} if {"x", "y"} <= {*test.arrays} else test.arrays
     return replace(train, arrays={**train.arrays, **named}, numbers=train.numbers or test.numbers)
 
 
-def _in_order(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
+def _reorder_columns(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
     """Return `part` with its feature columns in the order of `first`."""
     if part.names == first.names or not part.names or not first.names:
         return part
@@ -201,7 +201,7 @@ def _convert_split(name: str, part: GivenArrays) -> Part:
     return x, y
 
 
-def _of_clients(found: Sequence[Any], columns: ColumnNames) -> GivenArrays:
+def _convert_client_list(found: Sequence[Any], columns: ColumnNames) -> GivenArrays:
     """Return the examples of a list of datasets, one for each client."""
     if not found:
         raise InvalidPluginError("the list of clients' data is empty")
@@ -213,7 +213,7 @@ def _of_clients(found: Sequence[Any], columns: ColumnNames) -> GivenArrays:
             )
             raise InvalidPluginError(f"{what}; put arrays in a tuple (x, y) or a dict")
     every = [_convert_to_arrays(one, replace(columns, client=None)) for one in found]
-    every = [_in_order(f"client {client}", one, every[0]) for client, one in enumerate(every)]
+    every = [_reorder_columns(f"client {client}", one, every[0]) for client, one in enumerate(every)]
     parts = [_convert_split(f"client {client}", one) for client, one in enumerate(every)]
     for client, (x, y) in enumerate(parts):
         if not len(x):
@@ -276,7 +276,7 @@ def _with_targets(x: Any, y: Any) -> Any:
     return x.assign(**{TARGETS: targets})
 
 
-def _of_frame(found: Any, columns: ColumnNames) -> GivenArrays:
+def _convert_frame(found: Any, columns: ColumnNames) -> GivenArrays:
     found = found.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
     columns = checked_columns(columns, list(found.columns), "a frame")
     arrays, numbers, names = arrays_of(found, columns, "the frame", lambda row: f"row {row}", "dataset")
@@ -344,7 +344,7 @@ def announce_rows(table: Any) -> None:
         warn_if_large(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
 
 
-def _of_hub(found: Any, columns: ColumnNames) -> GivenArrays:
+def _convert_hub_dataset(found: Any, columns: ColumnNames) -> GivenArrays:
     held = list(found.column_names)
     columns = checked_columns(columns, held, "a dataset")
     label = columns.label
@@ -375,7 +375,7 @@ def split_item(item: Any, place: int) -> Part:
     return _convert_to_array(f"x of item {place}", item[0]), _convert_to_array(f"y of item {place}", item[1])
 
 
-def _of_items(found: Any) -> GivenArrays:
+def _convert_map_dataset(found: Any) -> GivenArrays:
     """Return the examples of a map-style Dataset whose items are pairs (x, y)."""
     # A subclass of TensorDataset may transform its items, so only the class itself takes this shortcut.
     tensors = getattr(found, "tensors", None) if type(found).__name__ == "TensorDataset" else None

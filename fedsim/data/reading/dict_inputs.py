@@ -32,7 +32,7 @@ def pack_dict_inputs(found: Any, columns: ColumnNames) -> tuple[Any, InputFields
 
     Returns
     -------
-    The result in a form that `conversion.given` reads, and its fields. Without dict inputs, `found` and None.
+    The result in a form that `convert_dataset` reads, and its fields. Without dict inputs, `found` and None.
 
     Raises
     ------
@@ -166,7 +166,7 @@ def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Arr
 
 
 def _find_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
-    """Return the length of each row of a list, and once that of the rows of an array."""
+    """Return the row lengths: one per row for a list, and a single one for an array."""
     return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
 
 
@@ -197,7 +197,7 @@ def _choose_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]
 
 
 def _ends_in_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:
-    """Return whether some rows end in padding, and no target that counts lies in the padding."""
+    """Return whether some rows end in padding, and no unmasked target lies in the padding."""
     if not masks or masks[0].ndim != 2:
         return False
     for mask, y in zip(masks, targets, strict=True):

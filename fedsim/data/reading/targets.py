@@ -82,7 +82,7 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: b
 
 
 def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Return the arrays without the examples whose single class label is -100. Such an example counts nowhere.
+    """Return the arrays without the examples whose single class label is -100. No loss or metric uses them.
 
     >>> drop_masked_labels({"x": np.arange(3), "y": np.array([0, -100, 1])})
     {'x': array([0, 2]), 'y': array([0, 1])}

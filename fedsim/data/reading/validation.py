@@ -31,7 +31,7 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
     """
     if isinstance(data, QuadraticData):
         raise ScenarioError("validation: quadratic has no examples to hold out; its objective itself is evaluated")
-    held = data if isinstance(data, Partitioned) else _in_memory(data)
+    held = data if isinstance(data, Partitioned) else _load_into_memory(data)
     owners = np.repeat(np.arange(held.num_clients), held.num_examples)
     shares = np.floor(held.num_examples * fraction + 1e-9)
     overlap = held.overlap if isinstance(held, OverlappingWindows) else 0
@@ -56,7 +56,7 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
     return replace(split_own_test(held, kept, chosen), test=test)
 
 
-def _in_memory(data: ClientData) -> Partitioned:
+def _load_into_memory(data: ClientData) -> Partitioned:
     """Return any client data as a `Partitioned` with all training examples in memory."""
     if getattr(data, "own_test", None) is not None:
         raise ScenarioError(

@@ -195,7 +195,7 @@ class Source:
                 raise ScenarioError(f"{name} of {archive.name} has the wrong checksum; download the archive again")
 
     def _import_local_files(self, given: Path, into: Path) -> None:
-        """Unpack what `--from` names."""
+        """Unpack the local archive or folder that the user passed with `--from`."""
         if given.is_dir():
             self._import_folder(given, into)
         elif len(self.downloads) > 1 and given.name in {one.name for one in self.downloads}:

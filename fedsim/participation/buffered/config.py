@@ -41,7 +41,7 @@ class BufferedServer:
     round_s: Annotated[float, Gt(0)] = 1.0
     """The length of one round of the participation process, in virtual seconds."""
     refill: Literal["arrival", "step"] = "arrival"
-    """When the place of a client that has delivered is given to the next client: at once, or after the server step."""
+    """When a new client starts in place of one that has sent its update: at once, or after the next server step."""
     arrivals: Annotated[tuple[tuple[tuple[Count, Count], ...], ...], MinLen(1)] | None = None
     """An explicit schedule: for each server step, the pairs [client, version]. The initial model is version 0."""
     file: InputPath | None = None

@@ -117,7 +117,7 @@ def draw_staleness(axes: Axes, histogram: Ids) -> None:
 
 
 def draw_weights(axes: Axes, found: ArrivalStatistics, target: Vector, effective: Vector | None) -> None:
-    """Draw each client's share of the updates and its effective weight, relative to a_i, against its speed."""
+    """Draw each client's share of the updates and its effective weight, relative to its target, against speed."""
     seen = np.flatnonzero((found.arrivals > 0) & (target > 0))
     seen = seen[:: -(-len(seen) // MOST_DOTS) or 1]
     seconds, size = found.busy_s[seen] / found.arrivals[seen], 30 if len(seen) <= 200 else 6

@@ -33,12 +33,12 @@ from fedsim.participation.processes.full import FullProcess
 DRAWS_PER_BLOCK = 1024
 """The number of jobs whose random numbers are drawn together."""
 MAX_FRUITLESS_EVENTS = 100_000
-"""After this many idle rounds or lost jobs in a row, the buffer is taken to be unable to fill."""
+"""After this many idle rounds or lost jobs in a row, fedsim reports that the buffer can never fill."""
 
 
 @dataclass(frozen=True, eq=False)
 class SimulatedSchedule:
-    """The endless schedule of a buffered server; see the module's description.
+    """An endless schedule of a buffered server, simulated from the clients' speeds and availability.
 
     Attributes
     ----------

@@ -71,7 +71,7 @@ def summarize_staleness(histogram: Ids) -> dict[str, Any]:
 
 
 def describe_arrivals(found: ArrivalStatistics, target: Vector, effective: Vector | None) -> dict[str, Any]:
-    """Return the content of participation.json. `target` (N,) holds the a_i, and `effective` the effective weights."""
+    """Return the content of participation.json. `target` and `effective` are the clients' weights, (N,) each."""
     return {
         "clients": len(found.arrivals),
         "rounds": found.steps,

@@ -21,7 +21,7 @@ UNKNOWN = "compares p_i(t) with its cutoff, but this process has no known p_i; u
 
 @dataclass(frozen=True, kw_only=True)
 class Modulation(ABC):
-    """A periodic p_i(t), derived from a process's p_i. Each subclass has a field `kind` with its name."""
+    """Turns each client's probability p_i into a periodic p_i(t) of the round t. A subclass sets `kind` to its name."""
 
     kind: str
     """The name of this modulation."""
@@ -33,7 +33,7 @@ class Modulation(ABC):
         """Return the factor, in (0, 1], that multiplies the probabilities in a round (1-based)."""
 
     def kept(self, probabilities: Vector | None, round: int) -> Any:
-        """Return p_i(t) / p_i of a round: one number for all clients, or (N,)."""
+        """Return the probability p_i(t) / p_i of keeping a client in a round: one number for all clients, or (N,)."""
         return self.factor(round)
 
     @property
@@ -42,7 +42,7 @@ class Modulation(ABC):
         return False
 
     def known(self, probabilities: Vector) -> Vector:
-        """Return the means of p_i(t) over a period (N,)."""
+        """Return each client's mean participation probability over one period (N,)."""
         return np.asarray(probabilities * np.mean([self.factor(t) for t in range(1, self.period + 1)]))
 
     def unfit(self, own: Vector | None) -> Iterator[tuple[str, str]]:
@@ -82,31 +82,31 @@ class ModulatedProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
         """Return the clients of the inner cohort that are kept in this round."""
         there = self.inner.cohort(round)
-        kept = self.modulation.kept(self._own, round)
+        kept = self.modulation.kept(self._base_probabilities, round)
         # Keyed by client id, so that a draw does not depend on the other available clients.
         numbers = uniforms(digest(self.seed, "participation.modulate", round), there)
         there = there[numbers < (kept if np.ndim(kept) == 0 else kept[there])]
         return np.asarray(there, np.int64)
 
     @cached_property
-    def _own(self) -> Vector | None:
+    def _base_probabilities(self) -> Vector | None:
         return self.inner.probabilities
 
     @property
     def period(self) -> int | None:
-        """Rounds after which both the process and the modulation repeat, None when that is not known."""
+        """The number of rounds after which both the process and the modulation repeat, or None if it is unknown."""
         return rhythm.compute_common_period([rhythm.get_period(self.inner), self.modulation.period])
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) (N,), None when the process does not know its own."""
+        """Return each client's probability in a round (N,), or None if the inner process does not provide it."""
         own = rhythm.get_round_probabilities(self.inner, round)
-        return None if own is None else np.asarray(own * self.modulation.kept(self._own, round))
+        return None if own is None else np.asarray(own * self.modulation.kept(self._base_probabilities, round))
 
     @cached_property
     def probabilities(self) -> Vector | None:
@@ -115,8 +115,8 @@ class ModulatedProcess:
         If the inner process is periodic too, the mean is computed round by round, because the two can be correlated. It
         is None if that would take too long, or if the inner p_i(t) are unknown.
         """
-        if self._own is None:
+        if self._base_probabilities is None:
             return None
-        closed = self.modulation.known(self._own)
+        closed = self.modulation.known(self._base_probabilities)
         apart = rhythm.are_periods_independent([rhythm.get_period(self.inner), self.modulation.period])
         return closed if apart else rhythm.compute_mean_probabilities(self, closed)

@@ -15,7 +15,7 @@ from fedsim.participation.modulations.sine import Sine
 
 @dataclass(frozen=True, kw_only=True)
 class Interleaved(Modulation):
-    """As `sine`, and 0 in the rounds in which p_i(t) falls below the cutoff, so that clients are away for stretches.
+    """Like `sine`, but a probability below `cutoff` becomes 0, so that clients are away for several rounds in a row.
 
     Xiang et al. (FedAWE), NeurIPS 2024, section 7; their code has period 20, amplitude 0.3, cutoff 0.1, and t from 0.
     """
@@ -31,7 +31,7 @@ class Interleaved(Modulation):
         return Sine(period=self.period, amplitude=self.amplitude).factor(round)
 
     def kept(self, probabilities: Vector | None, round: int) -> Any:
-        """Return p_i(t) / p_i of a round (N,)."""
+        """Return the probability p_i(t) / p_i of keeping each client in a round (N,)."""
         assert probabilities is not None, "checked when the process is built"
         factor = self.factor(round)
         return np.where(probabilities * factor < self.cutoff, 0.0, factor)
@@ -42,7 +42,7 @@ class Interleaved(Modulation):
         return True
 
     def known(self, probabilities: Vector) -> Vector:
-        """Return the means of p_i(t) over a period (N,)."""
+        """Return each client's mean participation probability over one period (N,)."""
         total = np.zeros(len(probabilities))
         for t in range(1, self.period + 1):
             total += probabilities * self.kept(probabilities, t)

@@ -14,7 +14,9 @@ from fedsim.participation.modulations.config import Modulation
 
 @dataclass(frozen=True, kw_only=True)
 class Sine(Modulation):
-    """p_i(t) = p_i (amplitude sin(2 pi t / period) + 1 - amplitude) in round t, counted from 1.
+    """Each client's participation probability p_i varies over the rounds like a sine wave.
+
+    In round t, counted from 1, it is p_i(t) = p_i (amplitude sin(2 pi t / period) + 1 - amplitude).
 
     Xiang et al., "Efficient federated learning against heterogeneous and non-stationary client unavailability",
     NeurIPS 2024 (FedAWE), section 7, where t counts from 0. It swings between p_i and p_i (1 - 2 amplitude), and its
@@ -34,5 +36,5 @@ class Sine(Modulation):
         return 1.0 - self.amplitude * (1.0 - sin(2 * pi * (round % self.period) / self.period))
 
     def known(self, probabilities: Vector) -> Vector:
-        """Return p_i (1 - amplitude) (N,)."""
+        """Return each client's mean probability over one period, p_i (1 - amplitude), with shape (N,)."""
         return probabilities * (1.0 - self.amplitude)

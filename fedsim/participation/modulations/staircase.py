@@ -12,7 +12,9 @@ from fedsim.participation.modulations.config import Modulation
 
 @dataclass(frozen=True, kw_only=True)
 class Staircase(Modulation):
-    """p_i(t) = p_i in the first half of each period, low * p_i in the second; the middle round of an odd one is high.
+    """Each client's probability is p_i in the first half of each period, and low * p_i in the second half.
+
+    If the period is odd, its middle round belongs to the first half.
 
     Xiang et al. (FedAWE), NeurIPS 2024, section 7; in their code the period is 20 and low 0.4.
 

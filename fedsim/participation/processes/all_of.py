@@ -35,11 +35,11 @@ class AllOfProcess:
 
     @property
     def period(self) -> int | None:
-        """Rounds after which all parts repeat, None when that of one is not known."""
+        """The number of rounds after which all combined processes repeat, or None if a period is unknown."""
         return rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts])
 
     def expected(self, round: int) -> Vector | None:
-        """Return the product of the parts' p_i(t) (N,), None when one does not know its own."""
+        """Return the product of the processes' probabilities in a round (N,), or None if one of them is unknown."""
         return _multiply_shares([rhythm.get_round_probabilities(part, round) for part in self.parts])
 
     @cached_property

@@ -18,7 +18,7 @@ from fedsim.participation.distributions import Probabilities, probability_proble
 
 @dataclass(frozen=True, eq=False)
 class BernoulliProcess:
-    """P(i in S_t) = p_i, independent over clients and rounds. A larger p_i only adds rounds to a client's schedule."""
+    """Client i takes part with probability p_i, independently in each round. A larger p_i only adds rounds for it."""
 
     seed: int
     probabilities: Vector
@@ -26,7 +26,7 @@ class BernoulliProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return len(self.probabilities)
 
     @cached_property

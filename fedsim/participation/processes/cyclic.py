@@ -20,7 +20,10 @@ from fedsim.participation.distributions import Probabilities, probability_proble
 
 @dataclass(frozen=True, eq=False)
 class CyclicProcess:
-    """Client i is available in round r if and only if (r - 1 - offset_i) mod period < on_i."""
+    """Each client i is available for on_i consecutive rounds per period, starting at its own offset.
+
+    It is available in round r if and only if (r - 1 - offset_i) mod period < on_i.
+    """
 
     period: int
     on: npt.NDArray[np.int32]
@@ -28,7 +31,7 @@ class CyclicProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return len(self.on)
 
     def cohort(self, round: int) -> Ids:
@@ -43,7 +46,7 @@ class CyclicProcess:
 
     @property
     def probabilities(self) -> Vector:
-        """on_i / period (N,): the share of rounds, exactly."""
+        """The exact share of rounds in which each client is available (N,)."""
         return self.on / self.period
 
 

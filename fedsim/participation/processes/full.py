@@ -25,7 +25,7 @@ class FullProcess:
 
     @property
     def probabilities(self) -> Vector:
-        """Ones (N,)."""
+        """Each client's participation probability, which is 1, with shape (N,)."""
         return np.ones(self.num_clients)
 
 

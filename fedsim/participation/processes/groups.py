@@ -51,7 +51,7 @@ class GroupsProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return self.starts[-1]
 
     def cohort(self, round: int) -> Ids:
@@ -62,22 +62,30 @@ class GroupsProcess:
         return np.concatenate([np.zeros(0, np.int64), *found])
 
     @property
-    def _stay(self) -> bool:
+    def _all_groups_are_permanent(self) -> bool:
         return all(group.joins_at == 1 and group.leaves_at is None for group in self.groups)
 
     @property
     def period(self) -> int | None:
-        """Rounds after which all parts repeat, None when that of one is not known, or a group joins late or leaves."""
-        return rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts]) if self._stay else None
+        """The common period of all groups in rounds. None if one is unknown, or if a group joins late or leaves."""
+        return (
+            rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts])
+            if self._all_groups_are_permanent
+            else None
+        )
 
     def expected(self, round: int) -> Vector | None:
-        """Return the parts' p_i(t) (N,), None when one does not know its own."""
+        """Return each client's probability in a round (N,), or None if a group's process does not provide it."""
         return _concatenate_if_known([rhythm.get_round_probabilities(part, round) for part in self.parts])
 
     @property
     def probabilities(self) -> Vector | None:
-        """The parts' probabilities (N,), None when one does not know its own, or a group joins late or leaves."""
-        return _concatenate_if_known([part.probabilities for part in self.parts]) if self._stay else None
+        """Each client's probability (N,). None if it is unknown for a group, or if a group joins late or leaves."""
+        return (
+            _concatenate_if_known([part.probabilities for part in self.parts])
+            if self._all_groups_are_permanent
+            else None
+        )
 
 
 def _concatenate_if_known(parts: list[Vector | None]) -> Vector | None:
@@ -138,7 +146,7 @@ class Groups(Participation):
             yield from prefix_problems(f"groups.{k}.process", group.process.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for sizes that are not the population's, empty groups, and the groups' processes."""
+        """Yield (key, message) if the sizes do not add up to N, a group is empty, or a process does not fit."""
         if any(True for _ in self.problems()):
             return
         starts = self.starts(world.num_clients)
@@ -164,6 +172,6 @@ class Groups(Participation):
         return None if None in why else why[0]
 
     def inner(self, world: World) -> list[World]:
-        """Return each group's `World`."""
+        """Return the `World` (seed and clients) in which each group's process is built."""
         starts = self.starts(world.num_clients)
         return [part_of(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))]

@@ -42,7 +42,7 @@ class MarkovProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return len(self.probabilities)
 
     def cohort(self, round: int) -> Ids:
@@ -80,7 +80,7 @@ class Markov(Participation):
     probabilities: Probabilities
     """The stationary p_i: a number in (0, 1], a list with one entry per client, or a distribution (`law:`)."""
     activation: Annotated[float, Gt(0), Le(1)] = 0.05
-    """A = P(away -> present)."""
+    """The probability that a client that is away returns in the next round."""
 
     def bare(self, world: World) -> MarkovProcess:
         """Build the process."""
@@ -90,7 +90,7 @@ class Markov(Participation):
         return MarkovProcess(world.seed, probabilities, rise, fall)
 
     def rates(self, probabilities: Vector) -> tuple[Vector, Vector]:
-        """Return A and D of each client (N,).
+        """Return each client's probabilities of returning (A) and of leaving (D) in a round, (N,) each.
 
         >>> rise, fall = Markov(probabilities=0.5, activation=0.5).rates(np.array([0.5, 0.25, 1.0]))
         >>> rise.round(4).tolist(), fall.tolist()

@@ -45,7 +45,7 @@ class OutageProcess:
 
     @property
     def probabilities(self) -> Vector:
-        """(1 - rate * share)**duration for each client (N,)."""
+        """The probability that each client is available (N,), which is (1 - rate * share)**duration."""
         return np.full(self.num_clients, (1.0 - self.rate * self.share) ** self.duration)
 
 

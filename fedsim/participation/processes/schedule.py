@@ -18,7 +18,7 @@ from fedsim.participation.schedules.file import SavedSchedule, read_schedule
 
 @dataclass(frozen=True, eq=False)
 class ListedProcess:
-    """Round r has the cohort at place (r - 1) mod R of a list of R cohorts."""
+    """Replays a list of cohorts, one per round, and starts again after the last one."""
 
     num_clients: int
     cohorts: tuple[Ids, ...]
@@ -31,14 +31,14 @@ class ListedProcess:
 
 @dataclass(frozen=True, eq=False)
 class SavedProcess:
-    """Round r has row (r - 1) mod R of a saved matrix of R rows; a row is read when it is asked for."""
+    """Replays a schedule file, and starts again after its last round. Each round is read on demand."""
 
     saved: SavedSchedule
     probabilities: None = None
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return self.saved.clients
 
     def cohort(self, round: int) -> Ids:

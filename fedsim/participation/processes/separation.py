@@ -51,7 +51,7 @@ class SeparationProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:

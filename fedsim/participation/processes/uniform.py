@@ -20,7 +20,7 @@ from fedsim.participation.config import Participation
 class UniformProcess:
     """The cohort of a round is the `size` clients with the smallest of N keyed uniform numbers.
 
-    So cohorts nest: a larger size with the same seed invites the same clients and more.
+    Cohorts are therefore nested: a larger size with the same seed invites the same clients and more.
     """
 
     seed: int
@@ -46,7 +46,7 @@ class UniformProcess:
 
     @property
     def probabilities(self) -> Vector:
-        """size/N for each client (N,)."""
+        """Each client's participation probability (N,): `size` divided by the number of clients."""
         return np.full(self.num_clients, self.size / self.num_clients)
 
 

@@ -1,22 +1,23 @@
-"""A token walks over a graph and repels itself: the client where it stands is the one that trains.
+"""A self-repellent random walk: a token moves over a graph of clients, and the client that holds it trains.
 
 Hu, Doshi and Eun, "Accelerating distributed stochastic optimization via self-repellent random walks", ICLR 2024, arXiv
-2401.09665 (SA-SRRW). With P the Metropolis walk on the graph, P_ij = 1 / max(d_i, d_j) for neighbours and the rest of
-each row at P_ii, whose stationary law is uniform, mu_j = 1/N, and x_n the visits as they are remembered, x_0 = mu:
+2401.09665 (SA-SRRW). P is the Metropolis walk on the graph: P_ij = 1 / max(d_i, d_j) for neighbors with degrees d_i
+and d_j, and P_ii is the rest of row i. Its stationary distribution is uniform, mu_j = 1/N. After n steps, X_n is the
+token's position and x_n holds the running visit frequencies, starting at x_0 = mu. The transition matrix K is:
 
     K_ij[x] = P_ij (x_j / mu_j)^-alpha / sum_k P_ik (x_k / mu_k)^-alpha
     X_{n+1} ~ row X_n of K[x_n],      x_{n+1} = x_n + gamma_{n+1} (e_{X_{n+1}} - x_n),      gamma_n = (n + 1)^-gamma
 
-Round n trains client X_n, the one that the token has just come to. For every x, K[x] is reversible with respect to
+Round n trains client X_n, which the token has just reached. For every x, K[x] is reversible with respect to
 pi_i[x] proportional to mu_i r_i sum_j P_ij r_j, r = (x / mu)^-alpha. With `gamma: 1`, and P symmetric with eigenvalues
 1 = l_1 > l_2 >= ... >= l_N, the visits spread as (the paper's Theorem 3.3, with mu uniform)
 
     T tr Cov(x_T)  ->  (1/N) sum_{k >= 2} (1 + l_k) / ((1 - l_k) (2 alpha (1 + l_k) + 1))
 
-so that a larger alpha samples more evenly. Powers are taken in logarithms: a large alpha overflows nothing.
+so that a larger alpha samples more evenly. Powers are computed in log space, so a large alpha cannot overflow.
 
-Several tokens share x: all move by the same K[x], then x moves towards the mean of their places. Two that meet make one
-client of the cohort, and count twice in x. (The paper has one token.)
+Several tokens share x: all move by the same K[x], then x moves toward the mean of their positions. If two tokens
+meet, that client occurs once in the cohort and counts twice in x. (The paper has one token.)
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from fedsim.participation.config import Participation, prefix_problems
 BLOCK = 1024
 """The number of steps whose random numbers are drawn together. The state at the start of each block is cached."""
 NEVER = np.finfo(np.float64).tiny
-"""The lower bound of x, for clients whose visit frequency has underflowed to zero."""
+"""The lower bound of a visit frequency, which would otherwise underflow to zero."""
 
 
 class WalkTransitions:
@@ -62,7 +63,10 @@ class WalkTransitions:
         self._alpha = alpha
 
     def compute_row(self, x: Vector, at: npt.NDArray[np.int64]) -> Vector:
-        """Return row `at` of K[x], in the order of `neighbours`: x is (..., N), `at` (...), the row (..., width)."""
+        """Return the probabilities of moving from the clients `at` (...) to each of their `neighbours` (..., width).
+
+        `x` (..., N) holds the visit frequencies.
+        """
         there = self.neighbours[at]
         logs = self._logs[at] - self._alpha * np.log(np.maximum(np.take_along_axis(x, there, axis=-1), NEVER))
         weights = np.exp(logs - logs.max(axis=-1, keepdims=True))
@@ -94,7 +98,7 @@ class WalkProcess:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return len(self._steps.chances)
 
     def cohort(self, round: int) -> Ids:
@@ -102,7 +106,7 @@ class WalkProcess:
         return np.unique(self.get_state(round)[1])
 
     def get_state(self, round: int) -> tuple[Vector, Ids]:
-        """Return x (N,) and the tokens' positions after a round. Round 0 gives the initial state."""
+        """Return the visit frequencies (N,) and the tokens' positions after a round. Round 0 gives the start."""
         block = min(max(0, round - 1) // BLOCK, len(self._starts) - 1)
         known, (x, at) = block * BLOCK, self._starts[block]
         if known <= self._memo[0] <= round:

@@ -51,17 +51,17 @@ class ScheduleSummary:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients."""
         return len(self.taken)
 
     @property
     def rounds(self) -> int:
-        """R."""
+        """The number of rounds."""
         return len(self.sizes)
 
     @property
     def rates(self) -> Vector:
-        """Realised participation rates (N,)."""
+        """The observed share of rounds in which each client took part (N,)."""
         return self.taken / self.rounds
 
     @property
@@ -80,7 +80,7 @@ class ScheduleSummary:
 
 
 def summarize_process(process: Process, rounds: int) -> ScheduleSummary:
-    """Run a process through rounds 1..`rounds` and count."""
+    """Run a participation process through rounds 1..`rounds` and return its statistics."""
     clients = process.num_clients
     bands, columns = min(clients, BANDS), min(rounds, COLUMNS)
     sizes, worst = np.zeros(rounds, np.int64), np.zeros(rounds, np.int64)
@@ -107,7 +107,7 @@ def summarize_process(process: Process, rounds: int) -> ScheduleSummary:
         mean_age[round - 1] = round - sum_last / clients
         worst[round - 1] = round - oldest
         presence[:, (round - 1) * columns // rounds] += np.bincount(cohort * bands // clients, minlength=bands)
-    presence /= np.outer(_share_sizes(clients, bands), _share_sizes(rounds, columns))
+    presence /= np.outer(_compute_bin_sizes(clients, bands), _compute_bin_sizes(rounds, columns))
     return ScheduleSummary(
         sizes=sizes,
         taken=taken,
@@ -144,8 +144,8 @@ def label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, Vector]:
     return total / max(total.sum(), 1), seen / max(seen.sum(), 1e-300)
 
 
-def _share_sizes(total: int, parts: int) -> Vector:
-    """Return how many of `total` consecutive places k fall into each part k * parts // total."""
+def _compute_bin_sizes(total: int, parts: int) -> Vector:
+    """Return the sizes of `parts` nearly equal bins of `total` items. Item k is in bin k * parts // total."""
     edges = -(-np.arange(parts + 1) * total // parts)
     return np.diff(edges).astype(np.float64)
 

@@ -70,7 +70,7 @@ def _split_key(section: str, key: str) -> tuple[str, ...]:
 
 
 def ask_config(section: str, config: Any, surroundings: Any, ask: Callable[[Any], Any] | None = None) -> Found:
-    """Yield the problems that `config.problems_in` (or `ask`) finds in its surroundings. It may read files."""
+    """Run a config's own check (`problems_in`, or `ask`) against the clients or input files, and yield its problems."""
     try:
         found = list((ask or config.problems_in)(surroundings))
     except (OSError, ValueError, ScenarioError) as error:

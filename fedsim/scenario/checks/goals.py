@@ -12,7 +12,7 @@ from fedsim.participation import Participation
 from fedsim.scenario.checks.triggers import Found, about
 
 
-def _of_task(name: str) -> bool:
+def _is_task_metric(name: str) -> bool:
     found = metric_of(name)
     return found is not None and found.when == ("task",)
 
@@ -25,7 +25,7 @@ def check_stop_metric(stop: Any, task: Any) -> Found:
     why = check_rankable(stop.metric)
     if why is not None:
         yield ("stop", "metric"), why
-    elif named and _of_task(stop.metric) and stop.metric not in measured:
+    elif named and _is_task_metric(stop.metric) and stop.metric not in measured:
         yield ("stop", "metric"), f"{stop.metric} is not among task.metrics, so it is never measured"
     else:
         goals: dict[tuple[str, ...], float] = {} if stop.target is None else {("target",): stop.target}

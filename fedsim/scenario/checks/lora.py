@@ -1,4 +1,4 @@
-"""Check that `model.lora` and its method have a meaning with the rest of a scenario."""
+"""Check that `model.lora` and its method are compatible with the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _SPANS_ROUNDS = ("scaffnew", "amplified_scaffold")
 
 @about("model.lora")
 def check_lora_start(model: Any) -> Found:
-    """Reject initializers that would draw B, because round 0 must be the base model."""
+    """Reject initializers that would randomize the LoRA factor B, because round 0 must be the base model."""
     init = getattr(model, "init", "module")
     if find_lora(model) is not None and init != "module" and not isinstance(init, Weights):
         text = f"{init} would reinitialize the LoRA adapters, but their factor B must start at zero"
@@ -24,7 +24,7 @@ def check_lora_start(model: Any) -> Found:
 
 @about("model.lora", each=True)
 def check_moving_base(model: Any, strategy: Any) -> Found:
-    """Require a server that moves the model by a linear combination of updates, which the base can then complete."""
+    """Require linear aggregation for LoRA methods that add the aggregation error to the base weights."""
     lora = find_lora(model)
     if lora is not None and lora.moves_base and (why := _find_obstacle_to_exact_aggregation(strategy)):
         text = f"{lora.method} corrects the base weights so that the clients' models are aggregated exactly"
@@ -47,7 +47,7 @@ def _find_obstacle_to_exact_aggregation(strategy: Any) -> str | None:
 
 @about("model.lora", each=True)
 def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
-    """Reject strategies that cannot leave one of two alternating factors alone for a round."""
+    """Reject strategies that cannot keep one LoRA factor fixed for a round, as alternating methods require."""
     lora, rule = find_lora(model), strategy.rule
     if lora is None or rule is None or lora.variant.paused(1) is None:
         return
@@ -73,7 +73,7 @@ def check_paused_factor_with_custom_work(model: Any, client: Any) -> Found:
 
 @about("model.lora", each=True)
 def check_private_factor(model: Any, strategy: Any, client: Any) -> Found:
-    """Require a server and updates as vectors for a method in which clients keep a factor."""
+    """Reject gossip and zeroth-order training for a LoRA method that keeps one factor on the clients."""
     lora = find_lora(model)
     if lora is None or lora.variant.private is None:
         return

@@ -102,7 +102,21 @@ def _ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
 
 
 def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
-    """Yield a warning, with its location, for each probably unintended setting. Set `alone` for a single run."""
+    """Yield a warning, with its location, for each setting that is valid but probably unintended.
+
+    Parameters
+    ----------
+    scenario : the scenario to check.
+    alone : whether the scenario is executed as a single run. If so, `sweep:` gets a warning and `compare:` is skipped.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> list(warnings(scenario))
+    []
+    """
     if scenario.origin is None:
         return
     found, notices = (

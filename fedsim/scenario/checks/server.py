@@ -1,4 +1,4 @@
-"""Check that the other sections have a meaning under a buffered server."""
+"""Check that the other sections are compatible with a buffered (asynchronous) server."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ def _parse_topic(text: str) -> CheckTrigger:
 
 
 def trial_population_size(rule: Any) -> int:
-    """Return the number of clients for a trial run of a rule: the length of its list of probabilities, or two."""
+    """Return the number of clients with which to test a rule: the length of its list of probabilities, or two."""
     listed = getattr(rule, "probabilities", None)
     return len(listed) if isinstance(listed, tuple) else 2
 

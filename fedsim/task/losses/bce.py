@@ -41,12 +41,12 @@ class Bce(ElementwiseLoss):
         return None
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return sqrt(s(z) (1 - s(z))) z, with the square root detached."""
+        """Return the Fisher scores sqrt(p (1 - p)) z for logits z and p = sigmoid(z). The square root is detached."""
         chance = output.detach().sigmoid()
         return (chance * (1.0 - chance)).sqrt() * output
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return losses (A,) and E = scale (s(Z) - y) / K, (A, B, K)."""
+        """Return each client's loss, and its gradient scale (sigmoid(z) - y) / K with respect to the K logits z."""
         output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
         losses = self.entries(output, wanted).mean(2).mul_(scale).sum(1)
         # In place, because the losses are already computed.

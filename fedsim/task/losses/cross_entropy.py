@@ -47,7 +47,7 @@ class CrossEntropy(Loss):
         return output, y
 
     def mean(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the mean loss of a batch, ()."""
+        """Return the mean loss of a batch as a scalar tensor."""
         from torch.nn.functional import cross_entropy
 
         return cross_entropy(output, y)
@@ -64,14 +64,14 @@ class CrossEntropy(Loss):
         return -((logs * onehot).sum(1) * scale).sum()
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return sqrt(p_y) log p_y for every class y, with the square root detached."""
+        """Return the Fisher scores sqrt(p) log p for each class probability p. The square root is detached."""
         import torch
 
         logs = torch.log_softmax(output, dim=-1)
         return (0.5 * logs.detach()).exp() * logs  # exp(log p / 2) = sqrt(p)
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return losses (A,) and E = scale (softmax(Z) - onehot(y)), (A, B, C).
+        """Return each client's loss, and its gradient scale (softmax(z) - onehot(y)) with respect to the logits z.
 
         Classes are moved to the front: a softmax over the first axis runs over whole vectors, several times as fast.
         """

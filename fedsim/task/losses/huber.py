@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Huber(ElementwiseLoss):
-    """Huber's loss of e = output - y: e^2 / 2 up to |e| = delta, then delta (|e| - delta / 2); for numbers.
+    """Huber loss for regression. With e = output - y, it is e^2 / 2 if |e| <= delta, else delta (|e| - delta / 2).
 
     Huber, "Robust estimation of a location parameter", Annals of Mathematical Statistics 35, 1964.
     """

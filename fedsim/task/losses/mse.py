@@ -27,7 +27,7 @@ class Mse(ElementwiseLoss):
         return output
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return losses (A,) and E = scale 2 (Z - y) / K, (A, B, K)."""
+        """Return each client's loss, and its gradient scale 2 (z - y) / K with respect to the K outputs z."""
         away = (logits + bias.unsqueeze(1)).sub_(y.reshape(logits.shape))
         losses = away.square().mean(2).mul_(scale).sum(1)
         return losses, away.mul_(2.0 / logits.shape[2]).mul_(scale.unsqueeze(2))

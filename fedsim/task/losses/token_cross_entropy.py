@@ -31,7 +31,7 @@ class TokenCrossEntropy(MaskableLoss):
         return losses.mean(1) / (counts.clamp(min=1) / losses.shape[1])  # The divisor is 1 if nothing is masked.
 
     def mean(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the mean loss over the batch's unmasked tokens, (); 0 if it has none."""
+        """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
         import torch
 
         losses, counts = _compute_token_losses(output, y)

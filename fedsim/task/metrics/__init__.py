@@ -39,7 +39,7 @@ def find_configured_metric(name: str) -> Any:
 
 
 def find_builtin_metric(name: str) -> Any:
-    """Return the shipped metric of a name such as `top_5`, None when there is none."""
+    """Return the built-in metric with a name such as `top_5`, or None if there is none."""
     options = expand_metric_name(name)
     cls = catalogue().get(options.pop("kind"))
     return None if cls is None or name == "top_k" else cls(**options)

@@ -28,7 +28,7 @@ class F1Macro(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the counts of each class; see `F1.measure`."""
+        """Return each class's true positives, predicted positives and actual positives."""
         return count_by_class(output, y)
 
     def value(self, whole: Measured) -> float:

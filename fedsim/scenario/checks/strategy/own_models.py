@@ -13,7 +13,7 @@ def _keeps_own_models(strategy: Any) -> bool:
 
 @about("memory.dtype", each=True)
 def check_own_models_are_exact(strategy: Any, memory: Any) -> Found:
-    """Reject coarse memories, which would round the clients' models in every round."""
+    """Reject a `memory.dtype` below float32, which would round the clients' models in every round."""
     if _keeps_own_models(strategy):
         yield ("memory", "dtype"), f"{strategy.name} stores the clients' models and needs float32, got {memory.dtype}"
 
