@@ -32,19 +32,19 @@ class ScriptedTrainer:
         self.deltas = deltas
         self.layout = Layout(("w",), ((size,),))
 
-    def rate(self, round: int) -> float:
+    def get_learning_rate(self, round: int) -> float:
         return 0.1
 
-    def gradient(self, params: Any, clients: Any, round: int) -> Any:
+    def compute_full_gradients(self, params: Any, clients: Any, round: int) -> Any:
         return np.stack([params - np.float32(client) for client in clients])
 
-    def fisher(self, params: Any, deltas: Any, clients: Any, personal: Any = None) -> Any:
+    def compute_fisher(self, params: Any, deltas: Any, clients: Any, personal: Any = None) -> Any:
         return np.ones(deltas.shape, np.float32)
 
-    def way(self, round: int, steps: Any) -> Any:
+    def compute_effective_step_size(self, round: int, steps: Any) -> Any:
         return 0.1 * steps
 
-    def lanes(
+    def train_lanes(
         self, params: Any, clients: Any, round: int, given: Any = None, foreign: Any = None
     ) -> Iterator[LaneResult]:
         for client in clients:
