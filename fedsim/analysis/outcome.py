@@ -44,7 +44,9 @@ class RunResult:
     @property
     def headlines(self) -> dict[str, float]:
         """The main final metrics, for a one-line summary."""
-        names = HEADLINES if self.personal_metric is None else (self.personal_metric,)
+        # Fine-tuning (`evaluate.personal_epochs`) leaves the global model unchanged, so its result is shown too.
+        fine_tuned = (name for name in self.final if name.startswith("personal_") and name.endswith("_mean"))
+        names = (*HEADLINES, *fine_tuned) if self.personal_metric is None else (self.personal_metric,)
         return {name: float(self.final[name]) for name in names if name in self.final}
 
     @property

@@ -13,6 +13,7 @@ from fedsim.analysis.per_client import VIEWS, describe_client_scores
 from fedsim.analysis.report import build_report
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
+from fedsim.metrics.registry import get_display_name
 from fedsim.study.personal_variants import add_personal_variants
 from fedsim.study.strategies import get_compared_entries, read_with_strategies
 
@@ -48,6 +49,8 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     assert also.loc["fedavg", "personal_accuracy_p1"] == pytest.approx(
         np.mean([one["client_accuracy_p1"] for one in finals["fedavg"]])
     )
+    headlines = {entry.label: entry.outcome.headlines for entry in found.entries}
+    assert ["personal_accuracy_mean" in headlines[label] for label in found.labels] == [False, True, True, True]
     assert found.table.test_accuracy.isna().tolist() == [False, True, True, False]
     assert set(found.rounds.query("label == 'local' and metric == 'bytes_up'").value) == {0}
     panels = {panel.over: panel for panel in found.panels[-3:]}
@@ -84,6 +87,16 @@ def test_the_scenarios_own_method_keeps_its_options_and_the_first_entry_is_globa
     entries = get_compared_entries(scenario)
     assert scenario.personal is None
     assert [entries[name].scenario.personal.private for name in ("fedper", "lg", "local")] == [("a",), None, None]
+
+
+@pytest.mark.parametrize(
+    ("method", "shown", "hidden"), [("fedper", "personal", "client"), ("ditto", "client", "personal")]
+)
+def test_the_terminal_shows_no_deciles_of_an_incomplete_global_model(method, shown, hidden, capsys):
+    assert main(["run", "s.yaml", "--set", f"personal={method}", "--set", "evaluate.clients=all"]) == 0
+    printed = "".join(capsys.readouterr())
+    assert get_display_name(f"{shown}_accuracy_p10") in printed
+    assert get_display_name(f"{hidden}_accuracy_p10") not in printed
 
 
 def test_the_curves_of_one_run_agree_with_its_metrics():

@@ -30,6 +30,9 @@ CLIENT_NOTICES = 5
 _DETAIL = re.compile(r"(personal|last_seen)_.+_(p[0-9]+|absent\..+)")
 """Matches the detailed metrics of personal models, which appear in reports and the dashboard but not the terminal."""
 
+_DETAIL_IF_PRIVATE = re.compile(r"(client|last_seen)_.+_p[0-9]+|(personal|last_seen)_.+_absent\..+")
+"""Replaces `_DETAIL` if private layers leave the global model incomplete, so that the personal deciles are printed."""
+
 
 class ConsoleSink(Sink):
     """Prints one run to a rich console.
@@ -189,7 +192,9 @@ def format_result(
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
     final = _select_numbers(end.summary.get("final", {}))
-    table = {get_display_name(name): f"{value:.6g}" for name, value in final.items() if not _DETAIL.fullmatch(name)}
+    incomplete = (end.summary.get("judged") or {}).get("global_model") == "incomplete"
+    detail = _DETAIL_IF_PRIVATE if incomplete else _DETAIL
+    table = {get_display_name(name): f"{value:.6g}" for name, value in final.items() if not detail.fullmatch(name)}
     totals = _select_numbers(latest)
     table |= {
         get_display_name(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals
