@@ -40,6 +40,9 @@ class Order:
     pull : the proximal term pull * (w - x) is added to every gradient, where x is the client's starting point.
     rate : a factor for the learning rates of the round.
     silent : the round has no communication. Clients only train locally, and metrics are still recorded.
+
+    >>> Order(pull=0.1).empty, Order().empty  # FedProx's proximal term, and no extra data
+    (False, True)
     """
 
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)

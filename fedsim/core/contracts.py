@@ -60,6 +60,9 @@ class Population(Constant):
     seed : the run's seed. A rule's random draws must depend only on the seed and the round.
     coins : True if participation is known to be independent across clients and rounds (Bernoulli sampling).
     work : the scenario's `client:` section, or None if the local training settings are unknown.
+
+    >>> Population(num_examples=np.array([10, 30]), weights=np.array([0.25, 0.75])).num_clients
+    2
     """
 
     num_examples: npt.NDArray[np.int64]
@@ -227,6 +230,18 @@ class Correction(ClientHalf, ABC):
     The hooks `begin` and `remember` run on the clients. `start`, `order`, `ask` and `step` run on the server, next to
     the rule's methods of the same names, and are pure functions of an explicit state. A built-in correction has a field
     `name: Literal["<module>"]`.
+
+    >>> class Proximal(Correction):
+    ...     def start(self, params, population):
+    ...         return ()
+    ...
+    ...     def order(self, state, cohort):
+    ...         return Order(pull=0.1)  # Clients add 0.1 (w - x) to every gradient.
+    ...
+    ...     def step(self, state, cohort, sums, update):
+    ...         return state, update
+    >>> Proximal().order((), Cohort(1, np.array([0, 3]))).pull
+    0.1
     """
 
     linear: ClassVar[bool] = True
@@ -445,6 +460,14 @@ class Process(Protocol):
     """A participation process: it determines which clients are available in each round.
 
     It is independent of the strategy, so all strategies of a comparison see the same clients.
+
+    >>> class Alternating:
+    ...     num_clients, probabilities = 4, np.full(4, 0.5)
+    ...
+    ...     def cohort(self, round):
+    ...         return np.arange(round % 2, 4, 2)
+    >>> Alternating().cohort(1).tolist(), Alternating().cohort(2).tolist()
+    ([1, 3], [0, 2])
     """
 
     @property

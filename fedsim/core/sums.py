@@ -132,6 +132,10 @@ class LinearSum(_Summed):
     of : the vector to sum: `delta`, or one that a client hook produces. `stale` applies to the memory of that name.
     over : `cohort`, or `all memories` to sum over all N clients: fresh_i delta_i for those that deliver, and
         stale_i h_i for the others (0 for a client that never took part). Both coefficients then have shape (N,).
+
+    >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
+    >>> LinearSum(np.array([0.5, 0.5])).compute(np.array([3, 7]), deltas, {}).tolist()  # the mean of two updates
+    [2.0, 3.0]
     """
 
     fresh: Vector
@@ -239,6 +243,10 @@ class Dot(_Summed):
     ----------
     weights : (|S|,) coefficients.
     one, other : `delta`, or `h` for the stored update (0 for a client that never took part).
+
+    >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
+    >>> Dot(np.ones(2)).compute(np.array([3, 7]), deltas, {}).tolist()  # the sum of squared norms
+    [30.0]
     """
 
     weights: Vector
