@@ -113,7 +113,7 @@ class FedSteer(Rule):
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> SteerState:
-        """Start with Q = 0 and s_i = 0."""
+        """Start with a zero basis Q and zero coefficients for every client."""
         count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
         for key, message in self.problems_in(World(0, count)):  # Some datasets give N only when they are loaded.
@@ -126,7 +126,7 @@ class FedSteer(Rule):
         return {"deltas": ClientRows()}
 
     def step(self, state: SteerState, cohort: Cohort, sums: Sums) -> tuple[SteerState, Vector]:
-        """Compute the update with the old Q, then renew the coefficients and Q."""
+        """Compute the update with the old basis Q, then update the coefficients and the basis."""
         deltas, clients, weights = sums["deltas"], cohort.clients, state.inverse.population.weights
         refitted = state.coefficients.copy()
         refitted[clients] = self._fit(state.basis, deltas)
