@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.conv_layers import (
@@ -54,9 +55,11 @@ _ELEMENTWISE = frozenset(
 )
 _MAX_POOL = frozenset({nn.MaxPool2d, functional.max_pool2d, torch.max_pool2d})
 _MEAN_POOL = frozenset({nn.AvgPool2d, functional.avg_pool2d})
-_OTHER = frozenset(
+_ADAPTIVE_POOL = frozenset(
+    {nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, functional.adaptive_avg_pool2d, functional.adaptive_max_pool2d}
+)
+_SOFTMAX = frozenset(
     {
-        *(nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, functional.adaptive_avg_pool2d, functional.adaptive_max_pool2d),
         *(nn.LogSoftmax, functional.log_softmax, torch.log_softmax, "log_softmax"),
         *(nn.Softmax, functional.softmax, torch.softmax, "softmax"),
     }
@@ -72,6 +75,26 @@ _SIZE = frozenset({"size", getattr})
 
 class _NoChainError(Exception):
     """The module uses an operation that the `convolution` kernel does not support."""
+
+
+class _RejectTensorsMode(TorchFunctionMode):
+    """Raises `_NoChainError` if a traced module uses a real tensor, such as a buffer or one of `self.parameters()`.
+
+    The graph does not record such an operation, so a chain would never update a counter or clamp a weight.
+    """
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Collection[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Pass on a call that has no tensor among its arguments."""
+        for value in (*args, *(kwargs or {}).values()):
+            if any(isinstance(one, Tensor) for one in (value if isinstance(value, list | tuple) else [value])):
+                raise _NoChainError
+        return func(*args, **(kwargs or {}))
 
 
 @dataclass(frozen=True)
@@ -129,7 +152,9 @@ def _build_chain(module: nn.Module, x: Tensor) -> Chain:
     generators.seed_from_key(_KEY)
     expected, drawn = module(x.clone()), torch.get_rng_state()
     generators.seed_from_key(_KEY)
-    reader = _GraphReader(module, trace(module))
+    with _RejectTensorsMode():
+        graph = trace(module)
+    reader = _GraphReader(module, graph)
     if generators.drawn_since(_KEY):  # The graph holds the outcome of a draw as a constant.
         raise _NoChainError
     reader.run(x.clone())
@@ -216,7 +241,7 @@ class _GraphReader(fx.Interpreter):
             yield Pool(mean=kind in _MEAN_POOL)
         elif kind in _INCREASING | _ELEMENTWISE:
             yield Function(part or _bind(node), elementwise=True, increasing=kind in _INCREASING)
-        elif kind in _MAX_POOL | _MEAN_POOL | _OTHER:
+        elif kind in _MAX_POOL | _MEAN_POOL | _ADAPTIVE_POOL or (kind in _SOFTMAX and _is_per_example(node, part, x)):
             yield Function(part or _bind(node))
         elif kind not in _NOTHING:
             raise _NoChainError
@@ -247,6 +272,12 @@ def _halves(node: fx.Node, part: nn.Module | None, *, mean: bool) -> bool:
     sizes = options["kernel_size"], options["stride"] or 2, options["padding"], options.get("dilation", 1)
     usual = not (options["ceil_mode"] or options.get("divisor_override"))
     return usual and [*map(_as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
+
+
+def _is_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:
+    """Return whether a softmax leaves out the batch axis. Lanes and evaluation join and split batches."""
+    axis = _read_options(node, part, dim=None)["dim"]
+    return x.ndim == 2 if axis is None else bool(axis % x.ndim)
 
 
 def _bind(node: fx.Node) -> Callable[[Tensor], Tensor]:

@@ -15,6 +15,7 @@ from torch.nn import functional
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import convolution, sequential, winograd
+from fedsim.clients.kernels.conv_chain import find_chain
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalWork
 from fedsim.core.client_hooks import Given
@@ -162,6 +163,26 @@ def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
     trainer = compare(model, "sequential" if tuning is None else "tuned_sequential", replace(WORK, local_steps=1))
     assert trainer.plan.tuning == (tuning and convolution.Tuning(*tuning))
     compare_evaluation(model, trainer, ragged(SHAPE, COUNTS))
+
+
+@pytest.mark.parametrize("effect", [None, "count", "clamp", "softmax over the batch"])
+def test_a_module_is_no_chain_if_its_graph_hides_an_effect(effect):
+    # None of these effects changes the output for the first batch, so comparing outputs cannot reveal them.
+    class Net(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = nn.Sequential(nn.Conv2d(2, 3, 16), nn.Flatten())
+            self.register_buffer("batches", torch.zeros(()))
+
+        def forward(self, x):
+            if effect == "count":
+                self.batches += 1
+            if effect == "clamp":
+                for weight in self.parameters():
+                    weight.data.clamp_(-5, 5)
+            return functional.softmax(self.layers(x), -2 if effect == "softmax over the batch" else -1)
+
+    assert (find_chain(Net(), SHAPE) is None) == (effect is not None)
 
 
 @pytest.mark.full
