@@ -82,7 +82,10 @@ def test_a_file_in_the_place_of_the_folder_is_called_a_file(tmp_path: Path) -> N
     ("content", "message"),
     [
         (b"", "has 0 bytes, too few for an IDX header of 16"),
-        (b"\x00\x00\x08\x01" + bytes(12), "begins with 0x00000801, .* with 0x00000803"),
+        (
+            b"\x00\x00\x08\x01" + bytes(12),
+            "begins with 0x00000801, but an IDX file of this kind must begin with 0x00000803",
+        ),
         (
             b"\x00\x00\x08\x03" + bytes([0, 0, 0, 2, 0, 0, 0, 2, 0, 0, 0, 2]) + bytes(7),
             "2 x 2 x 2 bytes, but it holds 7",

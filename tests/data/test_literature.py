@@ -94,7 +94,7 @@ def test_a_window_that_the_shortest_role_cannot_fill_is_reported() -> None:
     assert not [*Shakespeare(window=95).problems()]
     (key, message), *_ = Shakespeare(window=96).problems()
     assert key == "window"
-    assert message.startswith("a role of 120 characters has 96")
+    assert message.startswith("a role of 120 characters has only 96")
 
 
 def test_a_table_has_numbers_as_they_are_and_words_as_ones(cache: Path) -> None:

@@ -97,7 +97,7 @@ def test_the_held_out_digits_do_not_depend_on_the_clients() -> None:
 def test_more_clients_than_digits_are_a_problem_before_loading() -> None:
     assert not list(Digits(clients=1438).problems())
     assert list(Digits(clients=1439).problems()) == [
-        ("clients", "1439 clients need 1439 training images, but there are only 1438")
+        ("clients", "1439 clients need 1439 training images, but there are only 1438; use fewer clients")
     ]
     assert list(Digits(clients=720, partition=Shards(per_client=2)).problems())
 

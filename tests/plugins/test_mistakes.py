@@ -152,7 +152,7 @@ MISTAKES = {
         "LinearSum(state.weights[cohort.clients])",
         "state.weights[cohort.clients]",
         3,
-        r"/rule.py:10: ask: 'update' must be a LinearSum\(coefficients\) or a Dot, got shape",
+        r"/rule.py:10: ask: 'update' must be a LinearSum\(coefficients\) or a Dot, .*got shape",
     ),
     "update not finite": (
         "rule.py",

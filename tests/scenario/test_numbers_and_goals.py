@@ -36,9 +36,9 @@ def test_rates_that_float32_cannot_hold_are_rejected(key: str, value: float) -> 
 
 def test_rates_of_strategies_are_looked_at_wherever_they_stand() -> None:
     adam = {"name": "fedavg", "server_optimizer": {"kind": "adam", "tau": 1e-60}}
-    assert refused(strategy=adam)[0].startswith("strategy.server_optimizer.tau: float32 holds")
+    assert refused(strategy=adam)[0].startswith("strategy.server_optimizer.tau: must be within the range of float32")
     assert refused(compare=[{"name": "mifa"}, {"name": "fedavg", "server_lr": 1e40}])[0].startswith(
-        "compare.1.server_lr: float32 holds"
+        "compare.1.server_lr: must be within the range of float32"
     )
 
 

@@ -161,7 +161,7 @@ def float32_problems(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[
     """Yield (key path, message) for every number in a config that is outside the range of float32.
 
     >>> list(float32_problems(LocalWork(lr=1e39)))
-    [(('lr',), 'float32 holds numbers from 1.4e-45 to 3.4e+38, got 1e+39')]
+    [(('lr',), 'must be within the range of float32 (magnitudes from 1.4e-45 to 3.4e+38), got 1e+39')]
     """
     if isinstance(config, float) and config and isfinite(config) and not SMALLEST / 2 < abs(config) <= LARGEST:
         yield (
