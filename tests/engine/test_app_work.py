@@ -203,9 +203,14 @@ FAILS = {
         "client_app.py",
         "ArrayRecord(model",
         "ArrayRecord(model.fc1",
-        "fc1.weight is missing, the model's",
+        "fc1.weight is missing",
     ),
-    "no examples": ("client_app.py", '"num-examples": len(trainloader.dataset)', '"n": 1', "'num-examples', got None"),
+    "no examples": (
+        "client_app.py",
+        '"num-examples": len(trainloader.dataset)',
+        '"n": 1',
+        "'num-examples' >= 0, got None",
+    ),
     "nan": (
         "client_app.py",
         "model.state_dict())\n    metrics",
