@@ -51,7 +51,7 @@ class Text:
         """Yield (key, message) for options that do not fit together."""
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or give the separator between their parts in `client`"
-        if self.client is not None and self._holds_ids:
+        if self.client is not None and self.holds_ids:
             yield "client", "is only for text files; with token ids, set `clients` instead"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
@@ -66,7 +66,7 @@ class Text:
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         path = place_of(self.path, folder)
-        parts, size = (self._read_token_ids if self._holds_ids else self._read_character_tokens)(path)
+        parts, size = (self._read_token_ids if self.holds_ids else self._read_character_tokens)(path)
         if self.clients not in (None, len(parts)):
             raise ScenarioError(
                 f"data.clients: {self.clients} given, but {path} has {len(parts)} parts with {self.client!r} between "
@@ -75,7 +75,8 @@ class Text:
         return Windows(self.window, self.stride or self.window, self.test_fraction).cut(parts, size, str(path))
 
     @property
-    def _holds_ids(self) -> bool:
+    def holds_ids(self) -> bool:
+        """Whether the file holds token ids instead of a text."""
         return self.path.lower().endswith(".npy")
 
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:

@@ -162,8 +162,13 @@ def test_peft_alone_loads_the_adapter(models, rows, kind, columns, lora):
 
 @pytest.mark.parametrize(
     ("kind", "columns", "options"),
-    [("bert", CLASSIFY, {}), ("gpt2", ANSWER, {}), ("gpt2", ANSWER, {"lora": {"method": "fedex"}})],
-    ids=["whole classifier", "whole language model", "fedex"],
+    [
+        ("bert", CLASSIFY, {}),
+        ("gpt2", ANSWER, {}),
+        ("gpt2", ANSWER, {"lora": {"method": "fedex"}}),
+        ("gpt2", ANSWER, {"lora": {"train": ["lm_head"]}}),
+    ],
+    ids=["whole classifier", "whole language model", "fedex", "a head that is tied to the embedding"],
 )
 def test_transformers_alone_loads_a_model_whose_base_has_moved(models, rows, kind, columns, options):
     run = fedsim.run(create_scenario(models(kind), columns, **options), out="run")
@@ -173,6 +178,35 @@ def test_transformers_alone_loads_a_model_whose_base_has_moved(models, rows, kin
     assert "label" not in columns or model.config.id2label == {0: "1", 1: "3", 2: "5"}
     assert not (run.folder / "adapter").exists()
     assert "merged/model.safetensors" in run.summary["files"]
+
+
+def test_a_base_from_another_file_is_written_merged(models, rows):
+    from safetensors.torch import save_file
+
+    weights = load_base(models("bert"), CLASSIFY).state_dict()
+    save_file({name: value / 2 for name, value in weights.items()}, "base.safetensors")
+    run = fedsim.run(create_scenario(models("bert"), CLASSIFY, lora={}, init={"file": "base.safetensors"}), out="run")
+    merged = run.folder / "merged"
+    assert_same_metrics(run.final, load_base(merged, CLASSIFY), create_batch(merged, CLASSIFY, rows[1]))
+
+
+@pytest.mark.parametrize(("path", "warns"), [("book.txt", True), ("ids.npy", False)])
+def test_characters_as_token_ids_get_a_warning(models, rows, capfd, path, warns):
+    Path("book.txt").write_text("abc" * 99)
+    np.save("ids.npy", np.arange(297) % 3)
+    scenario = create_scenario(models("gpt2"), ANSWER) | {"data": {"dataset": "text", "path": path, "clients": 2}}
+    Path("s.yaml").write_text(yaml.safe_dump(scenario))
+    capfd.readouterr()
+    assert main(["validate", "s.yaml"]) == 0
+    assert ("data.dataset" in "".join(capfd.readouterr())) == warns
+
+
+def test_the_data_command_names_the_client_column(models, rows, capsys):
+    Path("s.yaml").write_text(yaml.safe_dump(create_scenario(models("bert"), CLASSIFY)))
+    assert main(["data", "s.yaml"]) == 0
+    title = capsys.readouterr().out.splitlines()[0]
+    assert "author" in title
+    assert "iid" not in title
 
 
 def test_only_the_head_trains(models, rows):
@@ -386,6 +420,7 @@ def damage_model(folder, change):
         ("model.path=nobody/missing", "model.path"),
         ("model.revision=v1", "model.revision"),
         ("model.lora={targets: [qeury]}", "model.lora.targets"),
+        ("model.lora={targets: [classifier]}", "model.lora.targets"),
         ("model.head=causal_lm data.label=null", "model.head"),
         ("model.head=causal_lm", "data.label"),
         ("model.head=image_classification", "model.head"),

@@ -181,7 +181,9 @@ def _describe(scenario: Scenario, split: ClientData) -> str:
     config = scenario.data
     words = [config.dataset, f"{split.num_clients:,} client{'s' if split.num_clients != 1 else ''}"]
     partition = getattr(config, "partition", None)
-    if partition is not None:
+    if isinstance(column := getattr(config, "client", None), str) and partition is not None:
+        words.append(f"divided by {column}")  # The column replaces the default partition.
+    elif partition is not None:
         words.append(f"{partition.kind} {_format_partition_options(partition)}".strip())
     elif config.dataset == "synthetic":
         words.append("iid" if config.iid else f"alpha {config.alpha:g}, beta {config.beta:g}")

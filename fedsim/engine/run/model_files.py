@@ -14,7 +14,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.run.folder import ADAPTER, MERGED
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.pretrained.export import write_adapter, write_merged
+from fedsim.models.pretrained.export import fits_in_adapter, write_adapter, write_merged
 from fedsim.system.files import atomic_folder
 
 
@@ -38,7 +38,7 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
     has_moved = any(not np.array_equal(first[name], arrays[name]) for name in layout.buffers.names if name in first)
     for name in (ADAPTER, MERGED):  # A resumed run replaces its earlier result.
         shutil.rmtree(folder / name, ignore_errors=True)
-    if lora is not None and not lora.moves_base and not has_moved:
+    if lora is not None and not lora.moves_base and not has_moved and fits_in_adapter(config, trainer.module):
         with atomic_folder(folder / ADAPTER) as new:
             write_adapter(config, trainer.module, arrays, new)
         return

@@ -146,10 +146,12 @@ def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]
     if not targets:
         raise ScenarioError(f"model.lora.targets: name the layers that get an adapter; {advice}")
     if missing := [target for target in targets if not any(_matches(name, target) for name in layers)]:
+        if whole := [target for target in missing if any(_matches(name, target) for name, _ in module.named_modules())]:
+            raise ScenarioError(f"model.lora.targets: {whole[0]!r} trains in full, so it needs no adapter; remove it")
         raise ScenarioError(f"model.lora.targets: no layer matches {', '.join(map(repr, missing))}; {advice}")
     for name, layer in layers.items():
         if name not in linear and any(_matches(name, target) for target in targets):
-            what = "never called by its attention layer" if id(layer) in bypassed else f"a {type(layer).__name__}"
+            what = "never called by its attention layer" if id(layer) in bypassed else f"of type {type(layer).__name__}"
             raise ScenarioError(f"model.lora.targets: {name} is {what}, so it cannot have an adapter; {advice}")
     return targets
 

@@ -17,11 +17,29 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.lora.factors import ADAPTER
+from fedsim.models.lora.factors import ADAPTER, factor_suffix
 from fedsim.models.lora.layers import adapted_layers, merge_adapters
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 _PEFT_TASKS = {"sequence_classification": "SEQ_CLS", "causal_lm": "CAUSAL_LM"}
+
+
+def fits_in_adapter(config: Model, module: nn.Module) -> bool:
+    """Return whether an adapter, loaded onto the original base, has all parameters of a trained model with `lora`."""
+    if isinstance(config, HuggingFace) and config.start_file is not None:  # The base is not the one at `model.path`.
+        return False
+    # peft loads a trained layer into a copy, so a layer that is tied to it would keep its pretrained values.
+    saved = tuple(f"{name}." for name in _find_whole_layers(config, module))
+    trained = (name for name, value in module.named_parameters(remove_duplicate=False) if value.requires_grad)
+    return all(name.startswith(saved) or name.endswith((factor_suffix("A"), factor_suffix("B"))) for name in trained)
+
+
+def _find_whole_layers(config: Model, module: nn.Module) -> set[str]:
+    """Return the names of the layers that train in full beside the adapters."""
+    lora = find_lora(config)
+    assert lora is not None, "only a model with `lora` has an adapter"
+    whole = [*config.find_head(module), *lora.train]
+    return {name for name, _ in module.named_modules() if any(f".{name}".endswith(f".{one}") for one in whole)}
 
 
 def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Path) -> None:
@@ -34,10 +52,7 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Pat
     trained : the trained tensors by name.
     folder : an existing folder.
     """
-    lora = find_lora(config)
-    assert lora is not None, "only a model with `lora` has an adapter"
-    whole = [*config.find_head(module), *lora.train]
-    layers = {name for name, _ in module.named_modules() if any(f".{name}".endswith(f".{one}") for one in whole)}
+    layers = _find_whole_layers(config, module)
     factors = [f"{name}.lora_{factor}." for name, _ in adapted_layers(module) for factor in "AB"]
     prefixes = (*factors, *(f"{name}." for name in layers))
     tensors = {

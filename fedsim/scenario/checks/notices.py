@@ -8,6 +8,7 @@ from math import prod
 from fedsim.compression.none import Nothing
 from fedsim.core import Problem, Strategy, World
 from fedsim.data.table import Table
+from fedsim.data.text import Text
 from fedsim.scenario.checks.absence import explain_absence
 from fedsim.scenario.checks.triggers import get_defaults
 from fedsim.scenario.scenario import Scenario
@@ -92,6 +93,11 @@ def _ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str
         yield from ((("compare", str(place), key), text) for key, text in _ineffective_strategy_options(rule))
 
 
+def _has_character_tokens(data: object) -> bool:
+    """Return whether a dataset numbers the characters of a text."""
+    return not data.holds_ids if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
+
+
 def _ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a warning if the scenario has a sweep, which a single run ignores."""
     search = scenario.origin.search if scenario.origin is not None else None
@@ -126,6 +132,9 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     if isinstance(scenario.data, Table):
         in_table = scenario.data.warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
         notices += [(("data", key), text) for key, text in in_table]
+    if scenario.model.name == "huggingface" and _has_character_tokens(scenario.data):
+        text = "the model gets one id per character, not the ids of its own tokenizer"
+        notices.append((("data", "dataset"), f"{text}; for a pretrained model, use `dataset: table` with `text`"))
     if found is not None:
         section, why = found
         notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {why}"))
