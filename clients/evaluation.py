@@ -115,12 +115,16 @@ class Evaluator:
         module = build(config, data.input_shape, outputs, seed, tokens=targets.integers, fields=fields)
         share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module, self._name = module.to(self._device), describe_model(config, module)
-        self._forward = choose_forward(self._module, kernel, data.input_shape)
+        self.use_kernel(kernel)
         self._layout = build_layout(self._module, config.buffer_mode)
         self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
         self._held = ModuleBuffers.from_module(self._module, config.buffer_mode) if config.brought else None
         self._resident: dict[int, tuple[Tensor, Tensor]] = {}
         self._personal: tuple[LocalWork, Trainer] | None = None
+
+    def use_kernel(self, kernel: str) -> None:
+        """Evaluate convolutions as the training kernel with this name computes them."""
+        self._forward = choose_forward(self._module, kernel, self.data.input_shape)
 
     @cached_property
     def batch_size(self) -> int:

@@ -215,7 +215,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
         if why is not None:
             raise ScenarioError(f"stop.metric: {why}")
     if experiment.task is not None:
-        experiment.evaluator.try_out()
+        _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
     if experiment.uplink is not None:
         changes = uplink.sends_changes(strategy.rule, population)

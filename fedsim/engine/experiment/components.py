@@ -244,11 +244,15 @@ class Experiment:
 
     @cached_property
     def evaluator(self) -> Evaluator:
-        """The evaluator of the global model."""
+        """The evaluator of the global model. Creating it checks the model and the loss on two examples."""
         scenario = self.scenario
         rows = scenario.evaluate.batch_size or (USUAL_ROWS if scenario.client.began_in_old_release else None)
-        weights, kernel = self.population.weights, self.trainer.plan.kernel
-        return Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device, kernel)
+        weights = self.population.weights
+        evaluator = Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device)
+        if self.task is not None:
+            evaluator.try_out()  # This explains a faulty model or loss better than building the trainer would.
+            evaluator.use_kernel(self.trainer.plan.kernel)
+        return evaluator
 
     @cached_property
     def judge(self) -> ClientEvaluation | None:
@@ -271,9 +275,8 @@ class Experiment:
         """The schedule of the run's buffered server."""
         assert self.scenario.buffered is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_round_environment()
-        self.strategy(environment).begin(
-            self.trainer.create_initial_model()
-        )  # The strategy's vectors count as message bytes.
+        # The strategy's vectors count as message bytes.
+        self.strategy(environment).begin(self.trainer.create_initial_model())
         return build_arrival_schedule(self.scenario.buffered, environment, self.world, self.scenario.faults)
 
     def _create_round_environment(self) -> Environment:
