@@ -22,7 +22,6 @@ from fedsim.clients.kernels.conv_layers import (
     Dropout,
     Function,
     Layer,
-    Pair,
     Pass,
     Pool,
     PooledConvolution,
@@ -31,6 +30,8 @@ from fedsim.clients.kernels.conv_layers import (
     WindowConvolution,
     WindowPool,
     WinogradConvolution,
+    as_pair,
+    is_unsafe_in_channels_last,
 )
 from fedsim.models.modules import calling, generators
 from fedsim.models.modules.building import list_trainable
@@ -133,7 +134,7 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
     uses fixed random weights and inputs, so that all processes come to the same conclusion.
     """
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
-    if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module):
+    if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module) or is_unsafe_in_channels_last(module):
         return None
     with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
         generators.seed_from_key(_KEY)
@@ -228,7 +229,7 @@ class _GraphReader(fx.Interpreter):
                 raise _NoChainError
             weight = self._use(part.weight)
             self.images[weight] = tuple(x.shape[1:])
-            yield Convolution(weight, _as_pair(part.stride), (above, left), _as_pair(part.dilation), part.groups)
+            yield Convolution(weight, as_pair(part.stride), (above, left), as_pair(part.dilation), part.groups)
             if part.bias is not None:
                 yield Bias(self._use(part.bias))
         elif kind in _DROPOUT or (kind in _CHANNEL_DROPOUT and x.ndim == 4):
@@ -253,10 +254,6 @@ class _GraphReader(fx.Interpreter):
         return self._unused.pop(id(weight))
 
 
-def _as_pair(value: int | Sequence[int]) -> Pair:
-    return (value, value) if isinstance(value, int) else (value[0], value[-1])
-
-
 def _read_options(node: fx.Node, part: nn.Module | None, **defaults: Any) -> dict[str, Any]:
     """Return the options of a layer or of a function call. `defaults` must be in the order of the arguments."""
     if part is not None:
@@ -271,7 +268,7 @@ def _halves(node: fx.Node, part: nn.Module | None, *, mean: bool) -> bool:
     options = _read_options(node, part, kernel_size=None, stride=None, padding=0, **last)
     sizes = options["kernel_size"], options["stride"] or 2, options["padding"], options.get("dilation", 1)
     usual = not (options["ceil_mode"] or options.get("divisor_override"))
-    return usual and [*map(_as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
+    return usual and [*map(as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
 
 
 def _is_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:

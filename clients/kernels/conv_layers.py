@@ -15,7 +15,7 @@ from math import prod
 from typing import Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.clients.kernels import winograd
@@ -382,6 +382,28 @@ def _pad_axis(x: Tensor, axis: int, zeros: int) -> Tensor:
 def channels_last(x: Tensor) -> Tensor:
     """Return (B, C, H, W) with the channels last in memory, and with strides that show this even if C is 1."""
     return x.to(memory_format=torch.channels_last)
+
+
+def is_unsafe_in_channels_last(module: nn.Module) -> bool:
+    """Return whether a module has a convolution for which oneDNN may access invalid memory in the channels-last format.
+
+    - A strided 1x1 convolution whose channels do not fill whole SIMD vectors, of up to 16 values, overruns a buffer.
+      That corrupts the weight gradient or ends the process; see https://github.com/uxlfoundation/oneDNN/issues/6035.
+    - A convolution with both stride and dilation along one axis ends the process on very narrow images.
+    """
+    for part in module.modules():
+        if isinstance(part, nn.Conv2d | nn.ConvTranspose2d) and set(part.stride) != {1}:
+            channels = (part.out_channels if part.transposed else part.in_channels) // part.groups
+            if set(part.kernel_size) == {1} and channels % 16:
+                return True
+            if any(min(pair) > 1 for pair in zip(as_pair(part.stride), as_pair(part.dilation), strict=True)):
+                return True
+    return False
+
+
+def as_pair(value: int | Sequence[int]) -> Pair:
+    """Return an option of a layer, such as its stride, for both axes."""
+    return (value, value) if isinstance(value, int) else (value[0], value[-1])
 
 
 def _pool(x: Tensor) -> tuple[Tensor, Tensor]:

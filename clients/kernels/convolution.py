@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.conv_chain import Chain, find_chain
-from fedsim.clients.kernels.conv_layers import Backward, Pass, aten, channels_last
+from fedsim.clients.kernels.conv_layers import Backward, Pass, aten, channels_last, is_unsafe_in_channels_last
 from fedsim.clients.kernels.feed import Step
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked import StackedParameters
@@ -168,7 +168,8 @@ def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
-    return Tuning(gains and _accepts_channels_last(module, input_shape), winograd.has_suitable_layer(module))
+    safe = gains and not is_unsafe_in_channels_last(module) and _accepts_channels_last(module, input_shape)
+    return Tuning(safe, winograd.has_suitable_layer(module))
 
 
 def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:

@@ -45,12 +45,17 @@ def classic(num_classes):
 
 def unusual(num_classes):
     first = nn.Conv2d(2, 6, (6, 5), padding=(0, 3), bias=False), nn.GELU(), nn.MaxPool2d(2)  # The output has 11 rows.
-    second = nn.Conv2d(6, 8, 3, 2, 2, 2, groups=2), nn.LeakyReLU(inplace=True), nn.AvgPool2d(2), nn.MaxPool2d(3, 1, 1)
+    second = (
+        nn.Conv2d(6, 8, 3, 2, 1, groups=2),
+        nn.LeakyReLU(inplace=True),
+        nn.AvgPool2d(2),
+        nn.MaxPool2d(3, 1, 1),
+    )
     return nn.Sequential(*first, *second, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, num_classes, bias=False))
 
 
 def deep(num_classes):
-    first = nn.Conv2d(2, 16, 3), nn.ReLU(inplace=True)
+    first = nn.Conv2d(2, 16, 3, padding=1, dilation=2), nn.ReLU(inplace=True)
     second = nn.Conv2d(16, 12, (3, 2), padding=(1, 0)), nn.Tanh(), nn.MaxPool2d(2)  # The output has 13 columns.
     wide = nn.Conv2d(12, 256, (2, 1), 3), nn.ReLU(), nn.Conv2d(256, 258, 3, padding=1), nn.ReLU()
     return nn.Sequential(*first, *second, *wide, nn.Flatten(), nn.Linear(1032, num_classes))

@@ -87,7 +87,9 @@ def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, m
 @pytest.mark.parametrize("name", ["Tutorial", "Dropping", "classic", "unusual", "deep"])
 def test_custom_chains_agree_with_the_sequential_kernel(name):
     model = load_model(name)
-    compare_evaluation(model, compare(model, "convolution"), ragged(SHAPE, COUNTS))
+    # The gradients of `unusual` are small, and its update must be far larger than the rounding of its weights.
+    work = replace(WORK, lr=0.2) if name == "unusual" else WORK
+    compare_evaluation(model, compare(model, "convolution", work), ragged(SHAPE, COUNTS))
 
 
 @pytest.mark.parametrize(
@@ -183,6 +185,16 @@ def test_a_module_is_no_chain_if_its_graph_hides_an_effect(effect):
             return functional.softmax(self.layers(x), -2 if effect == "softmax over the batch" else -1)
 
     assert (find_chain(Net(), SHAPE) is None) == (effect is not None)
+
+
+@pytest.mark.parametrize(
+    ("channels", "side", "stride", "dilation", "safe"),
+    [(4, 1, 2, 1, False), (4, 1, (1, 2), 1, False), (16, 3, 2, 2, False), (4, 1, 1, 1, True), (16, 1, 2, 1, True)],
+)
+def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, dilation, safe):
+    module = nn.Sequential(nn.Conv2d(channels, 3, side, stride, dilation=dilation), nn.Flatten())
+    shape = channels, 8, 8
+    assert (find_chain(module, shape) is not None) == convolution.find_tuning(module, shape).channels_last == safe
 
 
 @pytest.mark.full
