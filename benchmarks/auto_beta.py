@@ -48,8 +48,8 @@ def row(twin: str, found: Comparison) -> str:
         twin,
         str(len(ends[AUTO])),
         *(f"{ends[beta].mean():.1f}" for beta in (*FIXED, AUTO)),
-        f"{gain.mean:+.2f} ± {gain.half:.2f} ({best})",
-        "yes" if gain.mean + gain.half >= 0 else "**no**",
+        f"{gain.mean:+.2f} ± {gain.half_width:.2f} ({best})",
+        "yes" if gain.mean + gain.half_width >= 0 else "**no**",
         f"{worst - ends[best].mean():.1f}",
         f"{late:.2f}",
     ]

@@ -23,7 +23,7 @@ import fedsim
 from fedsim.backends import arrays, records
 from fedsim.backends.grid import NodeGrid
 from fedsim.core import Population, Reply
-from fedsim.engine.round.measure import reply_bytes
+from fedsim.engine.round.measure import count_reply_bytes
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.fedstale import FedStale
 
@@ -82,7 +82,7 @@ def measure(nodes: int, size: int) -> tuple[float, float, float]:
         answered = time.perf_counter()
         outcome = strategy.step(round, replies)
         seconds.append(time.perf_counter() - answered + asked - began)
-        traffic = reply_bytes(outcome.replies) + len(replies) * 4 * size
+        traffic = count_reply_bytes(outcome.replies) + len(replies) * 4 * size
     return 2.0 * nodes, float(traffic), float(np.median(seconds))
 
 

@@ -67,9 +67,9 @@ def table(data: str, world: str, found: Comparison) -> str:
             return "diverges"
         gain, lack = (t_interval(whole[line] - whole[other]) for other in (FIRST, best))
         mean = f"{whole[line].mean():.1f}"
-        if line == best or lack.mean + lack.half >= 0:
+        if line == best or lack.mean + lack.half_width >= 0:
             mean = f"**{mean}**"
-        return mean if line == FIRST else f"{mean} ({gain.mean:+.1f} ± {gain.half:.1f})"
+        return mean if line == FIRST else f"{mean} ({gain.mean:+.1f} ± {gain.half_width:.1f})"
 
     lines = [f"| {data}, {world} | {' | '.join(CORRECTIONS)} |", f"|---|{'--:|' * len(CORRECTIONS)}"]
     lines += [f"| {rule} | {' | '.join(cell(f'{rule} {word}') for word in CORRECTIONS)} |" for rule in RULES]

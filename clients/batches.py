@@ -51,7 +51,7 @@ class BatchSizes:
         )
 
     @cached_property
-    def scale(self) -> npt.NDArray[np.float32]:
+    def example_weights(self) -> npt.NDArray[np.float32]:
         """Each example's weight in its batch's mean loss: 1 / size, or 0 for padding. Float32 (C or 1, K, B)."""
         inside = np.arange(max(self.widths, default=0)) < self.sizes[:, :, None]
         # Avoid dividing by 0; an empty batch is all padding anyway.
@@ -92,7 +92,7 @@ class Batches:
         return np.full(len(self.positions), self.cuts.examples[0]) if self.cuts.alike else self.cuts.examples
 
     @cached_property
-    def order(self) -> Integers | None:
+    def longest_first(self) -> Integers | None:
         """The indices that sort the clients by descending number of steps, or None if they are already sorted."""
         if self.cuts.alike or (self.cuts.steps[1:] <= self.cuts.steps[:-1]).all():
             return None

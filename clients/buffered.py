@@ -65,7 +65,7 @@ class BufferedNode(Node):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.states = None if self.states is None else _StatesOfStep()
-        plain = not self._training_inputs(Task(1, np.zeros(0, np.float32), _NOBODY, {}), _NOBODY)
+        plain = not self._build_training_inputs(Task(1, np.zeros(0, np.float32), _NOBODY, {}), _NOBODY)
         # The lane size is not a condition here, because a run can resume on a device that has another one.
         if plain and PERSONAL not in self.memories and not self.trainer.layout.buffers.size:
             self.memories[UPDATES] = Memory(self.trainer.layout.size, device=self.device)
@@ -224,7 +224,7 @@ class BufferedNode(Node):
         if (faults := self.faults) is not None:
             turn.delivery.faults = lambda _, clients: faults(self._step, clients)
         if stored:
-            return super().finish_task(turn, self._read_updates(turn.delivery.alive, jobs))
+            return super().finish_task(turn, self._read_updates(turn.delivery.remaining_clients, jobs))
         if jobs[0].repeat:
             turn.delivery.given = partial(_add_draws, jobs, turn.delivery.given)
         return super().finish_task(turn)

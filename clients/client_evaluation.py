@@ -23,7 +23,7 @@ PERSONAL_CHUNK = 16
 """The minimum number of clients in one unit of work (chunk) when clients fine-tune before evaluation."""
 
 
-def own_part(data: ClientData) -> Any | None:
+def select_client_test_data(data: ClientData) -> Any | None:
     """Return the clients' own test examples (`own_test`, with `num_examples` and `rows`), or None without any."""
     return getattr(data, "own_test", None)
 
@@ -57,22 +57,24 @@ class ClientEvaluator:
     def evaluate(self, params: Parameters, run: Runner | None = None) -> Vector:
         """Return the metric of a model (d + b,) for each client, (M,). A chunk is a batch of examples."""
         job = partial(_evaluate_batches, params=params, clients=self.clients)
-        return self._values((run or self.evaluator.run)(job, -(-self.num_examples // self.evaluator.batch_size)))
+        return self._compute_client_metrics(
+            (run or self.evaluator.run)(job, -(-self.num_examples // self.evaluator.batch_size))
+        )
 
-    def personalized(self, params: Parameters, round: int, run: Runner | None = None) -> Vector:
+    def evaluate_fine_tuned(self, params: Parameters, round: int, run: Runner | None = None) -> Vector:
         """Fine-tune a model (d + b,) on each client, and return the metric of each client's own model, (M,).
 
         The learning rate is that of `round`, or of round 1 before training starts. A chunk is a group of clients.
         """
         assert self.personal is not None, "personal evaluation needs evaluate.personal_epochs"
         # A chunk is a whole number of lanes, because the last bits of an update can depend on the rest of its lane.
-        lane = self.evaluator.personal_trainer(self.personal).group
+        lane = self.evaluator.get_fine_tuning_trainer(self.personal).group
         size = lane * -(-PERSONAL_CHUNK // lane)
         groups = np.split(self.clients, range(size, len(self.clients), size))
         job = partial(_personalize_groups, params=params, groups=groups, work=self.personal, round=max(1, round))
-        return self._values((run or self.evaluator.run)(job, len(groups)))
+        return self._compute_client_metrics((run or self.evaluator.run)(job, len(groups)))
 
-    def _values(self, parts: Iterable[tuple[int, Measured]]) -> Vector:
+    def _compute_client_metrics(self, parts: Iterable[tuple[int, Measured]]) -> Vector:
         return add_measurements(self.metric, parts, self.clients)
 
 
@@ -95,12 +97,14 @@ def measure_own_models(
     rows = np.broadcast_to(models, (len(clients), models.shape[-1]))
 
     def fine_tune(work: LocalWork) -> Iterator[Parameters]:
-        for lane in evaluator.personal_trainer(work).train_lanes(models, clients, round):
+        for lane in evaluator.get_fine_tuning_trainer(work).train_lanes(models, clients, round):
             yield from compute_trained_models(rows[clients.searchsorted(lane.clients)], lane)
 
     found = []
     for client, own in zip(clients, rows if fine_tuning is None else fine_tune(fine_tuning), strict=True):
-        found += evaluator.by_owner(own, _iterate_batches(evaluator, np.array([client])), check=False).results
+        found += evaluator.evaluate_per_client(
+            own, _iterate_batches(evaluator, np.array([client])), check=False
+        ).results
     return found
 
 
@@ -114,7 +118,7 @@ def compute_trained_models(starts: Parameters, lane: LaneResult) -> Parameters:
 
 
 def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> ChunkResults:
-    return evaluator.by_owner(params, _iterate_batches(evaluator, clients, chunks))
+    return evaluator.evaluate_per_client(params, _iterate_batches(evaluator, clients, chunks))
 
 
 def _personalize_groups(
@@ -126,7 +130,7 @@ def _personalize_groups(
 
 
 def _evaluated_data(evaluator: Evaluator) -> Any:
-    return own_part(evaluator.data) or evaluator.data
+    return select_client_test_data(evaluator.data) or evaluator.data
 
 
 def _iterate_batches(evaluator: Evaluator, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
@@ -155,7 +159,7 @@ def _gather_examples(data: Any, whose: Ids, places: Ids) -> Examples:
     return Examples(rows.x[held], rows.y[held])
 
 
-def personal_work(work: LocalWork, epochs: int) -> LocalWork:
+def build_fine_tuning_config(work: LocalWork, epochs: int) -> LocalWork:
     """Return the run's local training with `epochs` epochs, without carried batches and without update clipping."""
     return replace(work, local_steps=None, local_epochs=epochs, carry_batches=False, clip_update=None)
 
@@ -180,12 +184,12 @@ def summarize_distribution(name: str, values: Vector, better: str | None) -> dic
     return {f"{name}_{key}": float(value) for key, value in {**found, "worst_decile": worst.mean()}.items()}
 
 
-def by_presence(name: str, values: Vector, probabilities: Vector) -> dict[str, float]:
+def average_by_participation_decile(name: str, values: Vector, probabilities: Vector) -> dict[str, float]:
     """Return the mean of a metric (M,) for each decile of participation probability; `p1` is the lowest.
 
     Ties are broken by client id, so that the sizes of the deciles differ by at most one.
 
-    >>> found = by_presence("client_accuracy", np.arange(10) / 10, np.arange(10, 0, -1) / 10)
+    >>> found = average_by_participation_decile("client_accuracy", np.arange(10) / 10, np.arange(10, 0, -1) / 10)
     >>> found["client_accuracy_p1"], found["client_accuracy_p10"]
     (0.9, 0.0)
     """

@@ -73,7 +73,7 @@ class UpdateDelivery:
     _statistics: dict[str, float] = field(default_factory=lambda: defaultdict(float), init=False)
 
     @cached_property
-    def alive(self) -> Ids:
+    def remaining_clients(self) -> Ids:
         """The clients that are trained: those that have not failed already or by an injected fault."""
         self._failures += self.struck
         gone = [failure.client for failure in self.struck]
@@ -87,7 +87,7 @@ class UpdateDelivery:
 
         Pass `lanes` if the clients in `alive` are trained elsewhere, together with those of other nodes.
         """
-        trained, train_s = self._train_lanes(self.alive, lanes), 0.0
+        trained, train_s = self._train_lanes(self.remaining_clients, lanes), 0.0
         while True:
             began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `take`.
             lane = next(trained, None)
@@ -121,7 +121,7 @@ class UpdateDelivery:
             group = pending.pop(0)
             done = 0
             try:
-                lanes = self._lanes_of(group) if ready is None else ready
+                lanes = self._train_clients(group) if ready is None else ready
                 ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
                     with (
@@ -159,7 +159,7 @@ class UpdateDelivery:
         """Train one client as a trial. Return whether it succeeds, and record the failure if not."""
         try:
             with enforce_deadline(self.timeout_s):
-                for _ in self._lanes_of(np.array([client], np.int64)):
+                for _ in self._train_clients(np.array([client], np.int64)):
                     continue
         except Exception as error:
             _raise_if_fatal(error)
@@ -167,7 +167,7 @@ class UpdateDelivery:
             return False
         return True
 
-    def _lanes_of(self, group: Ids) -> Iterator[LaneResult]:
+    def _train_clients(self, group: Ids) -> Iterator[LaneResult]:
         """Train some of the clients, each with its own starting point, optimizer state and buffers if it has any."""
         beside: dict[str, Any] = {"given": self.given, "foreign": self.foreign}
         beside = {name: one for name, one in beside.items() if one is not None}

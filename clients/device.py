@@ -80,7 +80,7 @@ class ArrayDevice:
         """
         if not self.is_gpu or gpu_tensor(array) is not None:
             return array
-        if name not in self._cached or not _same_bits(self._cached[name][0], array):
+        if name not in self._cached or not _are_bitwise_equal(self._cached[name][0], array):
             self._cached[name] = array.copy(), self.put(array)
         return self._cached[name][1]
 
@@ -105,7 +105,7 @@ class ArrayDevice:
 CPU = ArrayDevice()
 
 
-def _same_bits(one: Array, other: Array) -> bool:
+def _are_bitwise_equal(one: Array, other: Array) -> bool:
     if one.shape != other.shape or one.dtype != other.dtype:
         return False
     bits = f"u{one.itemsize}"  # As floats, 0.0 would equal -0.0 and NaN would differ from itself.
@@ -201,7 +201,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         (out, *_) = options.get("out", (None,))
         function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
         if function is not None and not isinstance(out, np.ndarray):
-            *dtypes, _ = ufunc.resolve_dtypes((*map(_dtype_or_weak, inputs), None))
+            *dtypes, _ = ufunc.resolve_dtypes((*map(_get_operand_dtype, inputs), None))
             result = DeviceArray(function(*map(self.convert_operand, inputs, dtypes)))
         elif isinstance(out, DeviceArray):
             result = getattr(ufunc, method)(
@@ -252,7 +252,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         )
 
 
-def _dtype_or_weak(value: Any) -> Any:
+def _get_operand_dtype(value: Any) -> Any:
     """Return an operand's dtype; for a Python number its type, which adapts to the other operands (NEP 50)."""
     if type(value) in (int, float):
         return type(value)
@@ -302,7 +302,7 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
 
 
 def _promote_operands(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
-    dtype = np.result_type(*(value if type(value) in (int, float) else _dtype_or_weak(value) for value in values))
+    dtype = np.result_type(*(value if type(value) in (int, float) else _get_operand_dtype(value) for value in values))
     return [like.convert_operand(value, dtype) for value in values]
 
 
@@ -355,7 +355,7 @@ def _sum_by_bin(like: DeviceArray, bins: Any, weights: Any = None, minlength: in
 
 def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
     """Compute a weighted sum of rows, or dot products row by row, in float64."""
-    dtypes = [_dtype_or_weak(operand) for operand in operands]
+    dtypes = [_get_operand_dtype(operand) for operand in operands]
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
         return NotImplemented
     one, other = map(like.convert_operand, operands, dtypes)

@@ -35,9 +35,9 @@ from fedsim.models.modules.activations import measure_forward_bytes
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build, build_layout, list_trainable
 from fedsim.models.modules.frozen_memory import share_frozen
-from fedsim.models.modules.output_check import check_output, describe_model, refuse_counting
+from fedsim.models.modules.output_check import check_output, describe_model, reject_stateful_loss
 from fedsim.plugins.errors import place_of_error, wrap_user_error
-from fedsim.plugins.randomness import no_unseeded
+from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.metric import Measured
 
@@ -158,14 +158,14 @@ class Evaluator:
         two = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
         x, y = (copy_to_tensor(array[two], self._device) for array in (self._test.x, self._test.y))
         with torch.no_grad(), generators.restoring_generators(self._device):
-            with no_unseeded():
+            with rejecting_unseeded_generators():
                 output = check_output(self._module(x), self._name)
             generators.seed_from_key(_KEY, self._device)
             kept = self._loss.remembered()
             try:
                 each = self._loss.of(output, y)
-                drew = generators.drawn_since(_KEY, self._device)
-                refuse_counting(self._loss, kept)
+                drew = generators.has_drawn_since_seeding(_KEY, self._device)
+                reject_stateful_loss(self._loss, kept)
                 fits = each.shape == (len(y),)
                 alone = (
                     torch.cat([self._loss.of(output[k : k + 1], y[k : k + 1]) for k in range(len(y))]) if fits else each
@@ -227,7 +227,7 @@ class Evaluator:
         other._quadratic = QuadraticObjective(self._quadratic.data, weights)
         return other
 
-    def by_owner(
+    def evaluate_per_client(
         self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True
     ) -> ChunkResults:
         """Measure the task's first metric separately for each client, on batches that mix several clients' examples.
@@ -248,7 +248,7 @@ class Evaluator:
                     found.append((int(owners[first]), self._metrics[0].measure(*read)))
             return ChunkResults(found, check and independent())
 
-    def personal_trainer(self, work: LocalWork) -> Trainer:
+    def get_fine_tuning_trainer(self, work: LocalWork) -> Trainer:
         """Return the trainer that fine-tunes the model for personal evaluation. Its batches have their own seed."""
         if self._personal is None or self._personal[0] != work:
             seed = rng.digest(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
@@ -302,7 +302,7 @@ class Evaluator:
                 weight.copy_(part.view(weight.shape))
 
             def unchanged() -> bool:
-                if self._custom and generators.drawn_since(key, self._device):
+                if self._custom and generators.has_drawn_since_seeding(key, self._device):
                     return False
                 return self._held is None or not self._held.find_changed(buffers)
 

@@ -25,7 +25,7 @@ _OUT_OF_MEMORY = re.compile(r"CUDA (error: )?out of memory|_STATUS_ALLOC_FAILED"
 _NONDETERMINISTIC = re.compile(r"([^:]+?) does not have a deterministic implementation")
 
 
-def why_unusable() -> str | None:
+def explain_missing_cuda() -> str | None:
     """Return why this process cannot use CUDA and what to do about it, or None if it can."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")  # PyTorch reports a driver that is too old as a warning
@@ -43,7 +43,7 @@ def why_unusable() -> str | None:
 
 def require_cuda() -> None:
     """Raise CapacityError, with the cause, if this process cannot use CUDA."""
-    cause = why_unusable()
+    cause = explain_missing_cuda()
     if cause is not None:
         raise CapacityError(
             f"engine.device: cuda is not available: {cause}. To train on the CPU, use `--device cpu`; "
@@ -58,7 +58,7 @@ def has_gpu() -> bool:
 
 def list_visible_gpus() -> list[str]:
     """Return the usable GPUs of this machine, each as the value of CUDA_VISIBLE_DEVICES that selects it."""
-    count = 0 if why_unusable() else torch.cuda.device_count()
+    count = 0 if explain_missing_cuda() else torch.cuda.device_count()
     listed = os.environ.get("CUDA_VISIBLE_DEVICES")
     return [str(index) for index in range(count)] if listed is None else listed.replace(" ", "").split(",")[:count]
 
@@ -68,7 +68,7 @@ def get_gpu_name() -> str:
     return torch.cuda.get_device_name()
 
 
-def total_bytes() -> int:
+def get_gpu_memory_bytes() -> int:
     """Return the memory size of the GPU that this process uses."""
     return int(torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory)
 
@@ -118,7 +118,7 @@ def explaining_gpu_errors(doing: str = "") -> Iterator[None]:
 
 
 @contextmanager
-def hidden_on_cpu(device: object) -> Iterator[None]:
+def hiding_gpus_on_cpu(device: object) -> Iterator[None]:
     """Make PyTorch report no GPU inside the block if `device` is the CPU, as much user code takes any GPU it sees.
 
     Setting CUDA_VISIBLE_DEVICES would not do: CUDA reads it once, and a later run in this process may want the GPU.

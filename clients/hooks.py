@@ -1,6 +1,7 @@
 """Runs the client hooks of a rule and of its drift correction on a node, lane by lane.
 
-On a GPU, built-in hooks work on device arrays. Custom hooks receive NumPy copies of their arguments (`given_to`).
+On a GPU, built-in hooks work on device arrays. Custom hooks receive NumPy copies of their arguments
+(`copy_for_plugin`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import ClientHalf, Task
 from fedsim.core.client_hooks import Before, Given, Trained
 from fedsim.core.contracts import Ids
-from fedsim.plugins.extension_point import given_to
+from fedsim.plugins.extension_point import copy_for_plugin
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,7 +54,7 @@ class ClientHooks:
 
         def given(clients: Ids) -> Given:
             lane = self._build_hook_inputs(task, clients)
-            parts = [half.begin(given_to(half, lane)) for half in self.parts]
+            parts = [half.begin(copy_for_plugin(half, lane)) for half in self.parts]
             if len(clients):
                 # Several lanes can begin before one ends. Their first clients tell them apart.
                 self._begun[int(clients[0])] = _StartedLane(clients, lane, [part.shift for part in parts])
@@ -94,7 +95,7 @@ class ClientHooks:
             # A memory that is sent follows the client's true update. The server derives any other memory from the
             # update that it has decoded, so the client must do the same.
             deltas = computed if sent.intersection(half.memories) else lane.deltas
-            kept = half.remember(*given_to(half, (before, Trained(deltas, lane.steps, way, shift, fisher))))
+            kept = half.remember(*copy_for_plugin(half, (before, Trained(deltas, lane.steps, way, shift, fisher))))
             found |= {name: _cast_to_float32(rows) for name, rows in kept.items()}
         missing = set(self.names) - set(found)
         assert not missing, (
@@ -113,7 +114,7 @@ class ClientHooks:
         half = next((half for half in self.parts if name in half.memories), None)
         if half is None or self._last is None:
             return None
-        return _cast_to_float32(half.known(given_to(half, self._last.before))[name])
+        return _cast_to_float32(half.known(copy_for_plugin(half, self._last.before))[name])
 
     def _build_hook_inputs(self, task: Task, clients: Ids) -> Before:
         own, seen = {}, np.zeros(len(clients), bool)

@@ -234,11 +234,11 @@ class Memory:
         shape = (self._rows_per_block, self._format.width)
         block = self._device.allocate(shape, self._format.kind)
         first = len(self._blocks) * self._rows_per_block
-        self._blocks.append(self._host_block(shape) if block is None else block)
+        self._blocks.append(self._allocate_host_block(shape) if block is None else block)
         # Slots are taken from the end of the list. In descending order the lowest goes first, and rows are adjacent.
         self._free[:0] = range(first + self._rows_per_block - 1, first - 1, -1)
 
-    def _host_block(self, shape: tuple[int, int]) -> Array:
+    def _allocate_host_block(self, shape: tuple[int, int]) -> Array:
         """Allocate a block in RAM, or at the end of the mapped file."""
         block: Array
         if self.path is not None:

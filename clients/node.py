@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.client_evaluation import compute_trained_models, personal_work
+from fedsim.clients.client_evaluation import build_fine_tuning_config, compute_trained_models
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import Faults, UpdateDelivery
@@ -128,7 +128,7 @@ class Node:
             task.round,
             timeout_s=self.timeout_s,
             struck=task.struck,
-            **self._training_inputs(task, task.clients),
+            **self._build_training_inputs(task, task.clients),
         )
         return StartedTask(self, task, delivery, perf_counter() - began)
 
@@ -196,7 +196,7 @@ class Node:
     def alone(self, task: Task, client: int) -> None:
         """Train one client of a task and discard the result, to find out whether it crashes its host."""
         task, one = self._open(task), np.array([client])
-        for _ in self.trainer.train_lanes(task.params, one, task.round, **self._training_inputs(task, one)):
+        for _ in self.trainer.train_lanes(task.params, one, task.round, **self._build_training_inputs(task, one)):
             continue
 
     def probe(
@@ -210,7 +210,7 @@ class Node:
         task, sketch = self._open(Task(round, params, clients, {}, order=order)), sketch.to_device(self.device)
         fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
         first = 0
-        for lane in self.trainer.train_lanes(task.params, clients, round, **self._training_inputs(task, clients)):
+        for lane in self.trainer.train_lanes(task.params, clients, round, **self._build_training_inputs(task, clients)):
             fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
             first += len(lane.clients)
         if self.memory is not None:
@@ -269,7 +269,7 @@ class Node:
             return models
 
         if personal:
-            work = personal_work(self.trainer.work, epochs) if epochs else None
+            work = build_fine_tuning_config(self.trainer.work, epochs) if epochs else None
             found[1] = score_own_models(self._evaluator(), get_current, clients, work, round)
         if last_seen is not None:
             last_seen.commit_or_roll_back(round)
@@ -385,7 +385,7 @@ class Node:
         """Return the round in which the server receives a task's updates."""
         return task.round
 
-    def _training_inputs(self, task: Task, clients: Ids) -> dict[str, Any]:
+    def _build_training_inputs(self, task: Task, clients: Ids) -> dict[str, Any]:
         """Return the keyword arguments of `Trainer.train_lanes` for some clients of a task; none for plain training."""
         inputs: dict[str, Any] = {}
         if BUFFERS in self.memories:
@@ -463,11 +463,11 @@ class Node:
         computed, sending = lane.deltas, self._sending
         sent = {one.vector for one in task.sums.values()}
         if sending is not None and lane.scalars is not None:
-            sending.sent_scalars(lane.scalars, computed)
+            sending.count_sent_scalars(lane.scalars, computed)
             self._scalars.extend(lane.scalars)
         elif sending is not None:
             if lane.buffers is not None and BUFFERS in sent:
-                sending.sent_whole(len(lane.clients), self.trainer.layout.buffers.writable)
+                sending.count_uncompressed(len(lane.clients), self.trainer.layout.buffers.writable)
             lane = replace(lane, deltas=self.device.put(sending.send(DELTA, lane.clients, computed)))
         vectors = {DELTA: lane.deltas} | ({} if lane.buffers is None else {BUFFERS: lane.buffers})
         for name, rows in self.halves.call_remember_hooks(task, lane, computed).items():
@@ -542,22 +542,22 @@ class StartedTask:
     seconds: float
 
     @cached_property
-    def asked(self) -> list[Lane]:
+    def batchable_lanes(self) -> list[Lane]:
         """The lanes that can be batched with those of other nodes. If empty, `Node.finish_task` does the training."""
         delivery, cutter = self.delivery, self.node.trainer.cutter
         if cutter is None or any(part is not None for part in (delivery.timeout_s, delivery.buffers, delivery.foreign)):
             return []
-        return cutter.split_into_lanes(self.task.params, delivery.alive, self.task.round, delivery.given)
+        return cutter.split_into_lanes(self.task.params, delivery.remaining_clients, self.task.round, delivery.given)
 
 
 def collect_lanes(turns: Iterable[StartedTask]) -> list[Lane]:
     """Return the lanes of several started tasks, so that they can be trained together."""
-    return [lane for turn in turns for lane in turn.asked]
+    return [lane for turn in turns for lane in turn.batchable_lanes]
 
 
 def finish_tasks(turns: Iterable[StartedTask], results: LaneResults, first: int = 0) -> Iterator[Reply]:
     """Yield the reply of each started task. The tasks' lanes are those of `results`, starting at number `first`."""
     for turn in turns:
-        last = first + len(turn.asked)
-        yield turn.node.finish_task(turn, results.iterate_lanes(range(first, last)) if turn.asked else None)
+        last = first + len(turn.batchable_lanes)
+        yield turn.node.finish_task(turn, results.iterate_lanes(range(first, last)) if turn.batchable_lanes else None)
         first = last

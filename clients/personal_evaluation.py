@@ -34,7 +34,7 @@ def score_own_models(
     """
     size = count_fitting(_GROUP_BYTES, 4 * evaluator.layout.total)
     if fine_tuning is not None:
-        size = evaluator.personal_trainer(fine_tuning).group
+        size = evaluator.get_fine_tuning_trainer(fine_tuning).group
     measurements = []
     with gpu.explaining_gpu_errors("while evaluating"):
         for first in range(0, len(clients), size):

@@ -20,7 +20,7 @@ from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.choice import KernelChoice, choose_kernel, count_fitting, tune
 from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
-from fedsim.clients.kernels.feed import Source, copy_to_tensor, create_source, may_draw
+from fedsim.clients.kernels.feed import Source, copy_to_tensor, create_source, has_random_examples
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.module_check import ModuleCheckResult, check_module
 from fedsim.clients.kernels.quadratic import QuadraticKernel
@@ -52,7 +52,7 @@ from fedsim.models.modules.frozen import frozen_sha256
 from fedsim.models.modules.frozen_memory import share_frozen
 from fedsim.models.modules.sharing import move_module
 from fedsim.privacy.clipping import clip_rows
-from fedsim.system.memory_limit import allocation_failed, out_of_memory
+from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, usual_loss
 
 _GROUP_BYTES = 1 << 22
@@ -178,9 +178,8 @@ class Trainer:
     def _sample(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data."""
         client = int(np.argmax(self._counts))
-        positions = np.arange(TRIAL_EXAMPLES) % max(
-            1, int(self._counts[client])
-        )  # Repeat examples if the client has too few.
+        # Repeat examples if the client has too few.
+        positions = np.arange(TRIAL_EXAMPLES) % max(1, int(self._counts[client]))
         found = create_source(self._data, self._device).rows(np.array([client]), positions[None])
         return found[0][0], found[1][0]
 
@@ -402,7 +401,7 @@ class Trainer:
     def mixes_rounds(self) -> bool:
         """Whether one lane can hold clients that train for different rounds. `Given.draws` then lists these rounds."""
         work, kernel = self._work, self._kernel
-        plain = isinstance(kernel, LaneKernel) and not work.augment and not may_draw(kernel.source)
+        plain = isinstance(kernel, LaneKernel) and not work.augment and not has_random_examples(kernel.source)
         return work.constant_rate and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
@@ -459,8 +458,8 @@ class Trainer:
             except torch.OutOfMemoryError as error:
                 raise CapacityError(self._out_of_memory_message(min(self.plan.lane, len(clients)))) from error
             except (MemoryError, RuntimeError) as error:
-                if allocation_failed(error):  # This is not the client's fault, so `on_client_error` does not apply.
-                    raise CapacityError(out_of_memory()) from error
+                if is_allocation_error(error):  # This is not the client's fault, so `on_client_error` does not apply.
+                    raise CapacityError(describe_allocation_error()) from error
                 raise
             if beside.start is not None and not beside.relative:
                 # Add in place. `+=` would also assign to the field, which is frozen.

@@ -84,7 +84,7 @@ class Uplink:
         """Return the clients' vectors (C, d) as the server decodes them. `known` is the server's previous copy."""
         feedback = self.plan.codec.feedback
         if known is not None and feedback != "ef21":
-            if self.plan.codec.whole(self._width(rows)):  # `known + (rows - known)` would be rounded
+            if self.plan.codec.whole(self._count_sent_entries(rows)):  # `known + (rows - known)` would be rounded
                 return self._compress_rows(name, clients, rows)
             return known + self._compress_rows(name, clients, rows - known, contract=True)
         memory = self.memories.get(name if feedback == "ef21" else ERROR + name)
@@ -92,7 +92,7 @@ class Uplink:
             read = self._compress_rows(name, clients, rows)
         else:
             places, old = memory.read(clients)
-            old = self._at_rate(name, clients[places], old)
+            old = self._rescale_to_rate(name, clients[places], old)
             if feedback == "ef21":
                 read = self._apply_compressed_change(name, clients, rows, places, old)
             else:
@@ -105,23 +105,23 @@ class Uplink:
             self.square += float(np.einsum("ij,ij->i", read, read, dtype=np.float64).sum())
         return read
 
-    def _width(self, rows: Rows) -> int:
+    def _count_sent_entries(self, rows: Rows) -> int:
         """Return the number of entries that are sent of each row."""
         return rows.shape[1] if self.active is None else int(self.active.sum())
 
-    def sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
+    def count_sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
         """Count scalars that were sent instead of updates, and the updates reconstructed from them."""
         self.payload += sum(self.plan.codec.nbytes(len(one)) for one in scalars)
         self.square += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
 
-    def sent_whole(self, count: int, size: int) -> None:
+    def count_uncompressed(self, count: int, size: int) -> None:
         """Count vectors that are sent uncompressed."""
         self.payload += VALUE_BYTES * count * size
 
     def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, places: Ids, old: Rows) -> Rows:
         """Return the old vectors plus the compressed change. A client without an old vector sends all of it."""
-        width = self._width(rows)
-        self.sent_whole(len(clients) - len(places), width)
+        width = self._count_sent_entries(rows)
+        self.count_uncompressed(len(clients) - len(places), width)
         if self.plan.codec.whole(width):
             self.payload += self.plan.codec.nbytes(width) * len(places)
             return rows
@@ -137,7 +137,7 @@ class Uplink:
         return read
 
     def _compress_rows(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
-        codec, seed, size = self.plan.codec, self.plan.seed, self._width(rows)
+        codec, seed, size = self.plan.codec, self.plan.seed, self._count_sent_entries(rows)
         self.payload += codec.nbytes(size) * len(clients)
         if codec.whole(size):
             return rows if self.active is None else np.where(self.active, rows, np.float32(0.0))
@@ -150,7 +150,7 @@ class Uplink:
             read /= np.float32(1.0 + (codec.variance(size) or 0.0))
         return read
 
-    def _at_rate(self, name: str, clients: Ids, old: Rows) -> Rows:
+    def _rescale_to_rate(self, name: str, clients: Ids, old: Rows) -> Rows:
         if not self.plan.rescales or name != DELTA or not len(clients):
             return old
         _, written = self.memories[WRITTEN].read(clients)

@@ -20,7 +20,7 @@ def main() -> int:
 
         garbage_collection.collect_seldom()
         code = command_line()
-        garbage_collection.leave_to_the_system()
+        garbage_collection.skip_final_collection()
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         code = 130

@@ -36,7 +36,7 @@ MOVED = {
     "fedsim.analysis.curves.figure": "fedsim.scenario.figure",
     "fedsim.analysis.curves.over": "fedsim.analysis.curves.x_axis",
     "fedsim.analysis.notebook.shown": "fedsim.analysis.notebook",
-    "fedsim.analysis.notebook:html_of_comparison": "fedsim.analysis.comparison:html_of_comparison",
+    "fedsim.analysis.notebook:html_of_comparison": "fedsim.analysis.comparison:render_comparison_html",
     "fedsim.cli.study.telling": "fedsim.cli.study.progress",
     "fedsim.clients.clipping": "fedsim.privacy.clipping",
     "fedsim.clients.foreign": "fedsim.clients.custom",

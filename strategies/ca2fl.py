@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Cohort, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import uniform_only
+from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ class CA2FL(Rule):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights."""
-        yield from uniform_only(self.weights, "ca2fl")
+        yield from check_uniform_weights(self.weights, "ca2fl")
 
     def start(self, params: Parameters, population: Population) -> CacheState:
         """Start with the mean H of the cached updates at zero."""

@@ -28,7 +28,7 @@ from annotated_types import Ge
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import intervals
 from fedsim.strategies.intervals import IntervalEstimatorState
-from fedsim.strategies.inverse import uniform_only
+from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,7 @@ class FedAU(Rule):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights; FedAU assumes 1/N."""
-        yield from uniform_only(self.weights, "fedau")
+        yield from check_uniform_weights(self.weights, "fedau")
 
     def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
         """Start with an aggregation weight of 1 for every client."""

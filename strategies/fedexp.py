@@ -28,7 +28,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.contracts import Asked, Cohort, Dot, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import uniform_only
+from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +50,7 @@ class FedExP(Rule):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights."""
-        yield from uniform_only(self.weights, "fedexp")
+        yield from check_uniform_weights(self.weights, "fedexp")
 
     def start(self, params: Parameters, population: Population) -> tuple[()]:
         """Return an empty state."""

@@ -85,7 +85,7 @@ class AutoBeta:
     beta: float
     exact: bool
 
-    def after(self, product: float, square: float, largest: float) -> AutoBeta:
+    def advance(self, product: float, square: float, largest: float) -> AutoBeta:
         """Return the state after a round with these sums."""
         product = (1 - NEW) * self.product + NEW * product
         square = (1 - NEW) * self.square + NEW * square
@@ -157,11 +157,13 @@ class FedStale(Rule):
         """Start with the mean H of the stored updates at zero."""
         known = inverse.create_inverse_probabilities(self.probabilities, population)
         if self.beta == "per_client":
-            return StaleState(np.zeros(0), known, betas=np.full(population.num_clients, self._at_most(START)))
-        auto = AutoBeta(0.0, 0.0, self._at_most(START), known.is_exact(population)) if self.beta == "auto" else None
+            return StaleState(np.zeros(0), known, betas=np.full(population.num_clients, self._get_beta_limit(START)))
+        auto = (
+            AutoBeta(0.0, 0.0, self._get_beta_limit(START), known.is_exact(population)) if self.beta == "auto" else None
+        )
         return StaleState(np.zeros(len(params)), known, auto)
 
-    def _at_most(self, beta: float) -> float:
+    def _get_beta_limit(self, beta: float) -> float:
         return min(beta, 1.0 if self.beta_max is None else self.beta_max)
 
     def _get_beta(self, state: StaleState) -> float:
@@ -197,13 +199,13 @@ class FedStale(Rule):
         if state.betas is not None:
             betas, seen = state.betas.copy(), sums["squares"][:, 0] > 0
             best = sums["products"][seen, 0] / sums["squares"][seen, 0]
-            betas[cohort.clients[seen]] = np.clip(best, 0.0, self._at_most(np.inf))
+            betas[cohort.clients[seen]] = np.clip(best, 0.0, self._get_beta_limit(np.inf))
             return replace(state, inverse=after, betas=betas), sums["update"] + sums["absent"]
         # Beta and H are from before the round, as in `ask`.
         update = sums["update"] + self._get_beta(state) * state.mean
         auto = state.auto
         if auto is not None:
-            auto = auto.after(float(sums["product"][0]), float(sums["square"][0]), self._at_most(np.inf))
+            auto = auto.advance(float(sums["product"][0]), float(sums["square"][0]), self._get_beta_limit(np.inf))
         return StaleState(state.mean + sums["innovation"], after, auto), update
 
     def memory_mean(self, state: StaleState) -> Vector | None:

@@ -32,7 +32,7 @@ import numpy as np
 from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Asked, Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, StaleState
-from fedsim.strategies.inverse import InverseProbabilities, Probabilities, uniform_only
+from fedsim.strategies.inverse import InverseProbabilities, Probabilities, check_uniform_weights
 
 
 @accept_aliases
@@ -63,7 +63,7 @@ class FedVARP(Rule):
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights in the paper's form."""
         if self.normalise == "participants":
-            yield from uniform_only(self.weights, "fedvarp with normalise: participants")
+            yield from check_uniform_weights(self.weights, "fedvarp with normalise: participants")
 
     @property
     def _unbiased(self) -> FedStale | None:

@@ -64,13 +64,12 @@ def create_inverse_probabilities(probabilities: Probabilities, population: Popul
         if len(listed) != population.num_clients:
             text = f"has {len(listed)} entries for {population.num_clients} clients"
             raise ScenarioError(f"strategy.probabilities: {text}")
-        return InverseProbabilities(
-            replace(population, probabilities=listed)
-        )  # `is_exact` compares these with the true p_i
+        # `is_exact` compares these with the true p_i
+        return InverseProbabilities(replace(population, probabilities=listed))
     return InverseProbabilities(population)
 
 
-def uniform_only(weights: str, what: str) -> Iterator[tuple[str, str]]:
+def check_uniform_weights(weights: str, what: str) -> Iterator[tuple[str, str]]:
     """Yield an error for non-uniform weights. `what` names the strategy that requires uniform weights."""
     if weights != "uniform":
         yield "weights", f"{what} weights all clients equally: weights must be 'uniform', got '{weights}'"

@@ -29,7 +29,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Cohort, Ids, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import uniform_only
+from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class MimiC(Rule):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights."""
-        yield from uniform_only(self.weights, "mimic")
+        yield from check_uniform_weights(self.weights, "mimic")
 
     def start(self, params: Parameters, population: Population) -> MimicState:
         """Start with no stored updates."""

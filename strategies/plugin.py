@@ -107,7 +107,7 @@ def _describe_value(value: Any) -> str:
 
 
 def _build_error(plugin_ref: PluginRef, text: str) -> PluginError:
-    return PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
+    return PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
 
 
 EXTENSION_POINT = ExtensionPoint(

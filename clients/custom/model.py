@@ -15,7 +15,7 @@ from fedsim.core import Layout
 from fedsim.core.contracts import Parameters
 from fedsim.models.modules import generators
 from fedsim.models.modules.attributes import AttributeSnapshot
-from fedsim.models.modules.buffers import ModuleBuffers, into_training
+from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.frozen_memory import have_equal_bytes
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
@@ -62,7 +62,7 @@ class VectorizedModule:
         the next client.
         """
         self._beside.put_back()
-        into_training(self.module, self._mode)
+        set_training_mode(self.module, self._mode)
         for name, value in self.module.named_parameters():
             value.requires_grad_(self._trains.get(name, False))  # The previous client may have frozen a layer.
         self._weights = list_trainable(self.module)
@@ -98,7 +98,7 @@ class VectorizedModule:
             return self._moving
         before = self.read_buffers()
         with torch.no_grad(), generators.restoring_generators(self.device):
-            into_training(self.module, self._mode)
+            set_training_mode(self.module, self._mode)
             self.module(torch.cat([x, x]))  # Batch normalization needs more than one example.
         kept = self.layout.buffers
         parts = np.split(before != self.read_buffers(), np.cumsum(kept.sizes)[:-1])
@@ -112,7 +112,7 @@ class VectorizedModule:
         read-only.
         """
         found = {}
-        for name, value in self._dense_state().items():
+        for name, value in self._get_dense_state_dict().items():
             if not (frozen or self._trains.get(name) or name in self.layout.buffers.names):
                 continue
             # numpy has no bfloat16
@@ -122,7 +122,7 @@ class VectorizedModule:
             found[name] = array.copy() if array.flags.writeable else array
         return found
 
-    def _dense_state(self) -> dict[str, Tensor]:
+    def _get_dense_state_dict(self) -> dict[str, Tensor]:
         """Return the `state_dict` without sparse constants, which NumPy cannot represent."""
         state = self.module.state_dict()
         return {name: one for name, one in state.items() if torch.is_tensor(one) and one.layout == torch.strided}
@@ -134,7 +134,7 @@ class VectorizedModule:
         ------
         PluginError : a tensor is missing or has the wrong shape. The message begins with `where` and `what`.
         """
-        mine = self._dense_state()
+        mine = self._get_dense_state_dict()
         for name, value in mine.items():
             shape, wanted = np.shape(named[name]) if name in named else None, tuple(value.shape)
             if shape != wanted:

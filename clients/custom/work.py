@@ -31,7 +31,7 @@ from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.client_work import find_optional_arguments
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
-from fedsim.plugins.randomness import borrowed_generators, no_unseeded
+from fedsim.plugins.randomness import borrowed_generators, rejecting_unseeded_generators
 from fedsim.plugins.reference import locate_definition
 
 PURPOSE = 3
@@ -196,10 +196,10 @@ class _LoadedWork:
         """Seed the user's code, check that it leaves the process unchanged, and report errors by file and line."""
         try:
             with (
-                gpu.hidden_on_cpu(self._model.device),
+                gpu.hiding_gpus_on_cpu(self._model.device),
                 borrowed_generators(),  # A lazy Dataset must not use the generators in another thread meanwhile.
                 seeded_generators(self._seed, PURPOSE, round, client),
-                no_unseeded(),
+                rejecting_unseeded_generators(),
                 forbid_shared_state_changes(self._made, self._where),
             ):
                 yield

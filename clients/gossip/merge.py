@@ -53,7 +53,7 @@ class TensorSlices:
         )
 
     @property
-    def group(self) -> int:
+    def models_per_block(self) -> int:
         """The number of models that are processed at a time."""
         return max(1, _GROUP_ENTRIES // max(1, self.size))
 
@@ -70,8 +70,8 @@ def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
     """Compute the moments of models (n, d) in two passes. A variance that is only rounding error is set to zero."""
     means = np.zeros((len(models), len(tensors.slices)))
     variances = np.zeros_like(means)
-    for first in range(0, len(models), tensors.group):
-        here = slice(first, first + tensors.group)
+    for first in range(0, len(models), tensors.models_per_block):
+        here = slice(first, first + tensors.models_per_block)
         for k, part in enumerate(tensors.slices):
             wide = models[here, part].astype(np.float64)
             means[here, k] = np.add.reduce(wide, axis=1) / wide.shape[1]
@@ -122,9 +122,9 @@ def merge(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, co
     result = np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool)
     most = max((len(row.models) for row in rows), default=0)
     wide = np.empty((most, tensors.size))  # A float64 buffer that is reused for each row.
-    averages = np.empty((min(tensors.group, len(rows)), tensors.size))
-    for first in range(0, len(rows), tensors.group):
-        group = rows[first : first + tensors.group]
+    averages = np.empty((min(tensors.models_per_block, len(rows)), tensors.size))
+    for first in range(0, len(rows), tensors.models_per_block):
+        group = rows[first : first + tensors.models_per_block]
         for place, row in enumerate(group):
             _write_weighted_average(row, wide, averages[place])
         here = slice(first, first + len(group))

@@ -97,11 +97,13 @@ def choose_kernel(
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
     if kind == "cpu" and (config.convolves or (config.brought and has_convolutions(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
-    activations = work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
-    each = 2 * 4 * size + activations if kind == "cpu" else _peak_bytes(work, size, activations)
+    activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
+    each = 2 * 4 * size + activations if kind == "cpu" else _estimate_peak_bytes(work, size, activations)
     if config.brought and not work.began_in_old_release:
         passing = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
-        each = max(each, passing // TRANSIENT_FACTOR if kind == "cpu" else _peak_bytes(work, size, 0) + passing)
+        each = max(
+            each, passing // TRANSIENT_FACTOR if kind == "cpu" else _estimate_peak_bytes(work, size, 0) + passing
+        )
     return KernelChoice(
         name, count_fitting(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}"
     )
@@ -120,7 +122,7 @@ def tune(
     chain, reason = find_chain(module, input_shape), "a chain of convolutions and dense layers"
     if chain is not None and chain.is_batchable and type(loss) is CrossEntropy and work.batch_size <= AT_ONCE:
         size = sum(parameter.numel() for parameter in list_trainable(module))
-        each = 2 * 4 * size + work.batch_size * kept_bytes(module, input_shape)
+        each = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
         lane = count_fitting(work.lane_bytes or LANE_BYTES["cpu"], each) if work.lane == "auto" else work.lane
         return KernelChoice("convolution", lane, reason, chain=chain)
     if choice.kernel != "sequential":
@@ -131,7 +133,7 @@ def tune(
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 
 
-def _peak_bytes(work: LocalWork, size: int, activations: int) -> int:
+def _estimate_peak_bytes(work: LocalWork, size: int, activations: int) -> int:
     """Estimate the GPU memory of one client in a lane, for `size` parameters and a batch's saved `activations`."""
     # The weights, the update, the gradient, and one temporary of that size: a correction or a clipped gradient.
     vectors = 4
@@ -151,7 +153,7 @@ def count_fitting(budget: int, each: int) -> int:
     return max(1, min(LONGEST, budget // each))
 
 
-def kept_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> int:
+def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> int:
     """Return the bytes that autograd saves for the backward pass of one example, measured with a forward pass."""
     # Autograd also saves the parameters, which the caller counts separately.
     seen = {parameter.untyped_storage().data_ptr() for parameter in module.parameters()}

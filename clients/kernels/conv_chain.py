@@ -38,7 +38,7 @@ from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.pooling import store_channels_last
 from fedsim.models.modules.tracing import trace
 from fedsim.models.modules.trial import restoring_module
-from fedsim.system.memory_limit import allocation_failed
+from fedsim.system.memory_limit import is_allocation_error
 
 _KEY = 1
 _EXAMPLES = 3
@@ -143,7 +143,7 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
         try:
             return _build_chain(module, torch.rand((_EXAMPLES, *input_shape)))
         except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
-            if allocation_failed(error):
+            if is_allocation_error(error):
                 raise
             return None
 
@@ -156,10 +156,10 @@ def _build_chain(module: nn.Module, x: Tensor) -> Chain:
     with _RejectTensorsMode():
         graph = trace(module)
     reader = _GraphReader(module, graph)
-    if generators.drawn_since(_KEY):  # The graph holds the outcome of a draw as a constant.
+    if generators.has_drawn_since_seeding(_KEY):  # The graph holds the outcome of a draw as a constant.
         raise _NoChainError
     reader.run(x.clone())
-    chain = _arrange(reader.layers, reader.images, list_trainable(module))
+    chain = _reorder_layers(reader.layers, reader.images, list_trainable(module))
     generators.seed_from_key(_KEY)
     output, _ = chain.forward(x, Pass([weight.detach() for weight in list_trainable(module)], training=False))
     close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
@@ -238,7 +238,7 @@ class _GraphReader(fx.Interpreter):
                 yield Dropout(options["p"], channels=kind in _CHANNEL_DROPOUT)
         elif kind in _RELU:
             yield Relu()
-        elif kind in _MAX_POOL | _MEAN_POOL and x.ndim == 4 and _halves(node, part, mean=kind in _MEAN_POOL):
+        elif kind in _MAX_POOL | _MEAN_POOL and x.ndim == 4 and _is_2x2_pooling(node, part, mean=kind in _MEAN_POOL):
             yield Pool(mean=kind in _MEAN_POOL)
         elif kind in _INCREASING | _ELEMENTWISE:
             yield Function(part or _bind(node), elementwise=True, increasing=kind in _INCREASING)
@@ -261,7 +261,7 @@ def _read_options(node: fx.Node, part: nn.Module | None, **defaults: Any) -> dic
     return {**defaults, **dict(zip(defaults, node.args[1:], strict=False)), **node.kwargs}
 
 
-def _halves(node: fx.Node, part: nn.Module | None, *, mean: bool) -> bool:
+def _is_2x2_pooling(node: fx.Node, part: nn.Module | None, *, mean: bool) -> bool:
     """Return whether a pooling has disjoint 2x2 windows and no further options."""
     last: dict[str, Any] = {"ceil_mode": False, "count_include_pad": True, "divisor_override": None}
     last = last if mean else {"dilation": 1, "ceil_mode": False}
@@ -284,7 +284,7 @@ def _bind(node: fx.Node) -> Callable[[Tensor], Tensor]:
     return lambda x: function(x, *arguments, **keywords)
 
 
-def _arrange(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> Chain:
+def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> Chain:
     """Reorder the layers so that max pooling comes early, and choose each convolution's fastest implementation.
 
     The choice depends only on shapes.
@@ -317,7 +317,9 @@ def _is_elementwise(layer: Layer) -> bool:
 
 def _choose_form(layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor) -> list[Layer]:
     """Choose the fastest implementation of a convolution. Return its layers, followed by the `rest` of the chain."""
-    if winograd.suits(weight.shape, layer.stride, layer.padding, layer.dilation, 1) and winograd.has_even_sides(image):
+    if winograd.is_winograd_faster(
+        weight.shape, layer.stride, layer.padding, layer.dilation, 1
+    ) and winograd.has_even_sides(image):
         return [WinogradConvolution(layer.weight), *rest]
     between = next((depth for depth, other in enumerate(rest) if not _is_elementwise(other)), None)
     if between is None or not isinstance(pool := rest[between], Pool):

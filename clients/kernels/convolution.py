@@ -27,7 +27,7 @@ from fedsim.clients.kernels.update import StepSettings
 from fedsim.models.modules import generators
 from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.trial import restoring_module
-from fedsim.system.memory_limit import allocation_failed
+from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 EVALUATED_AT_ONCE = 64
@@ -188,7 +188,7 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
         expected, actual = compute_output(torch.clone), compute_output(channels_last)
         return bool((actual - expected).norm() <= 1e-3 * expected.norm())
     except Exception as error:
-        if allocation_failed(error):
+        if is_allocation_error(error):
             raise
         return False
 

@@ -209,7 +209,7 @@ def iterate_lane_steps(
     blocks = [_BatchBlock(clients[places], places, part) for places, part in zip(training, parts, strict=True)]
     for part, (x, y) in zip(parts, _gather(source, blocks, batches, augment), strict=True):
         first, active = part.start, cuts.active[part]
-        scale = copy_to_tensor(cuts.scale[: active[0], part], device)
+        scale = copy_to_tensor(cuts.example_weights[: active[0], part], device)
         for k, count in enumerate(active):
             rows, width = count * many, cuts.widths[first + k]
             columns = slice(k * broad, k * broad + width)  # x is (A, K * B, ...); these are the columns of step k.
@@ -234,7 +234,7 @@ def iterate_client_batches(
             yield x[0] if whole else x[0, rows].clone(), y[0, rows].clone()
 
 
-def may_draw(source: Source) -> bool:
+def has_random_examples(source: Source) -> bool:
     """Return whether a source's examples may depend on the round and the step in which they are gathered."""
     return isinstance(source, GatheringSource) and source.seeded is not None
 
@@ -262,9 +262,9 @@ def _gather(
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield augmented x (A, K * B, ...) and y for each block of A clients and K steps."""
     if isinstance(source, GatheringSource) and source.seeded is not None:
-        found = map(source.to_tensors, _seeded_examples(source.seeded, blocks, batches))
+        found = map(source.to_tensors, _read_seeded_examples(source.seeded, blocks, batches))
     else:
-        found = map(partial(_plain_rows, source, batches), blocks)
+        found = map(partial(_gather_rows, source, batches), blocks)
     for (clients, places, part), (x, y) in zip(blocks, found, strict=True):
         if augment is None:
             yield x, y
@@ -274,11 +274,13 @@ def _gather(
             yield augment.apply(images, clients, part.start, positions, source.black).view(x.shape), y
 
 
-def _plain_rows(source: Source, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
+def _gather_rows(source: Source, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
     return source.rows(block.clients, batches.positions[block.places, block.steps].reshape(len(block.clients), -1))
 
 
-def _seeded_examples(data: SeededRows | LazyData, blocks: list[_BatchBlock], batches: Batches) -> Iterator[Examples]:
+def _read_seeded_examples(
+    data: SeededRows | LazyData, blocks: list[_BatchBlock], batches: Batches
+) -> Iterator[Examples]:
     def read(number: int) -> Examples:
         clients, places, part = blocks[number]
         sizes = batches.cuts.select_clients(np.arange(places.start, places.stop))[:, part]

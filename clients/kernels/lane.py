@@ -93,7 +93,7 @@ class LaneKernel:
 
         If `into` (C, d) is given, the updates are written into it. It is on the device, and may be `params` itself.
         """
-        steps, order = batches.steps, batches.order
+        steps, order = batches.steps, batches.longest_first
         update, step = self.update.for_round(round, given), (stepper or self.stepper).step
         if given.on_step is not None:
             step = HookedStep(step, given.on_step, np.arange(len(clients)) if order is None else order).step

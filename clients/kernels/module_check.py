@@ -25,14 +25,14 @@ from fedsim.models.modules.output_check import (
     describe_model,
     hash_attributes,
     hash_frozen_tensors,
-    refuse_counting,
+    reject_stateful_loss,
 )
 from fedsim.models.modules.sharing import find_shared_memory
 from fedsim.models.modules.trial import perturb_weights, restoring_module
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.object_state import find_changed_names
-from fedsim.plugins.randomness import UnseededError, no_unseeded
-from fedsim.system.memory_limit import allocation_failed
+from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators
+from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
 _KEY = 1
@@ -68,12 +68,12 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
     """
     held = ModuleBuffers(module, config.buffer_mode)
     before, whose, still = held.read(), describe_model(config, module), hash_frozen_tensors(module)
-    unbatchable = _why_not_batchable(module)
+    unbatchable = _find_batching_obstacle(module)
     with generators.restoring_generators(x.device), restoring_module(module):
         generators.seed_from_key(_KEY, x.device)
         versions = _read_parameter_versions(module)
         output = _compute_checked_output(whose, module, x, y, loss, outputs)
-        drew, moved = generators.drawn_since(_KEY, x.device), held.find_changed(before)
+        drew, moved = generators.has_drawn_since_seeding(_KEY, x.device), held.find_changed(before)
         edited = [name for name, version in _read_parameter_versions(module).items() if versions.get(name) != version]
         if generators.was_reseeded(_KEY):
             raise ScenarioError(
@@ -92,7 +92,7 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
         held.load(before)
         if moved:
             few = tuple(find_running_norm_layers(module))
-            few = () if not few or _takes_one(module, x) else few
+            few = () if not few or _accepts_single_example(module, x) else few
             return ModuleCheckResult("sequential", f"its buffers change during training ({', '.join(moved[:3])})", few)
         if drew:
             return ModuleCheckResult("sequential", "it draws random numbers during training")
@@ -101,7 +101,11 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
         if unbatchable:
             return ModuleCheckResult("sequential", unbatchable)
         perturb_weights(list_trainable(module))
-        return ModuleCheckResult("stack") if loss.stacked and is_chain(module, x) else _in_lanes(module, x, y, loss)
+        return (
+            ModuleCheckResult("stack")
+            if loss.stacked and is_chain(module, x)
+            else _check_vmap_gradients(module, x, y, loss)
+        )
 
 
 def summarize(error: Exception) -> str:
@@ -109,7 +113,7 @@ def summarize(error: Exception) -> str:
     return " ".join(f"{type(error).__name__}: {error}".split("\n")[0].split())[:160]
 
 
-def _why_not_batchable(module: nn.Module) -> str | None:
+def _find_batching_obstacle(module: nn.Module) -> str | None:
     """Return what in the module's structure rules out the batched kernels, or None."""
     if groups := find_shared_memory(module):
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
@@ -136,20 +140,20 @@ def _reject_hidden_state(whose: str, module: nn.Module, x: Tensor, y: Tensor, lo
             f"model: {whose} changes {counts} with every batch, and other hosts would not see the change; "
             "store such state in a buffer (register_buffer)"
         )
-    refuse_counting(loss, own)
+    reject_stateful_loss(loss, own)
 
 
 def _compute_checked_output(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> Tensor:
     """Return the module's output, after checking that it fits the targets and the loss."""
     try:
-        with no_unseeded():
+        with rejecting_unseeded_generators():
             output = check_output(module(x), whose)
     except ScenarioError:
         raise
     except UnseededError as error:
         raise ScenarioError(f"model: {whose}: {format_error(error)}") from error
     except Exception as error:
-        if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
+        if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
             raise
         raise ScenarioError(
             f"model: {whose} cannot take a batch of shape {tuple(x.shape)}: {format_error(error)}"
@@ -161,7 +165,7 @@ def _compute_checked_output(whose: str, module: nn.Module, x: Tensor, y: Tensor,
     try:
         each = loss.of(output, y)
     except Exception as error:
-        if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
+        if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
             raise
         text = f"{shape}, which {loss.kind} cannot compare with targets {tuple(y.shape)}"
         raise ScenarioError(f"{text}: {format_error(error)}") from error
@@ -170,7 +174,7 @@ def _compute_checked_output(whose: str, module: nn.Module, x: Tensor, y: Tensor,
     return output
 
 
-def _takes_one(module: nn.Module, x: Tensor) -> bool:
+def _accepts_single_example(module: nn.Module, x: Tensor) -> bool:
     """Return whether the module can train on a batch of one example, which batch normalization cannot."""
     try:
         module(x[:1])
@@ -179,7 +183,7 @@ def _takes_one(module: nn.Module, x: Tensor) -> bool:
     return True
 
 
-def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> ModuleCheckResult:
+def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> ModuleCheckResult:
     """Compare the gradients of two clients under `vmap` with those from autograd. The second batch is padded."""
     weights, short = list_trainable(module), max(1, len(x) // 2)
     try:

@@ -27,7 +27,7 @@ from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.trial import perturb_weights, restoring_module
-from fedsim.system.memory_limit import allocation_failed
+from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
 log = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class KernelCheck:
         weights = list_trainable(self.module)
         with generators.restoring_generators(self.x.device), restoring_module(self.module):
             perturb_weights(weights)
-            lr = self._learning_rate()
+            lr = self._choose_learning_rate()
             if lr is None:
                 return None
             work = LocalWork(batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_SHRINK / lr)
@@ -98,13 +98,13 @@ class KernelCheck:
             try:
                 actual = self._train(choice, work, counts)
             except Exception as error:
-                if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
+                if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
                     raise
                 return f"the {choice.kernel} kernel fails on this model: {summarize(error)}"
-            name = next(filter(None, map(self._first_difference, actual, expected)), None)
+            name = next(filter(None, map(self._find_first_difference, actual, expected)), None)
         return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
 
-    def _learning_rate(self) -> float | None:
+    def _choose_learning_rate(self) -> float | None:
         """Return a rate that suits the scale of the model, or None if the gradient is zero or not finite."""
         weights = list_trainable(self.module)
         with restoring_module(self.module):
@@ -154,7 +154,7 @@ class KernelCheck:
             result = self.make(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
             return torch.from_numpy(np.asarray(result.deltas))
 
-    def _first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
+    def _find_first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
         """Return the name of the first parameter whose two updates differ by more than rounding."""
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
         sizes, whole = [weight.numel() for _, weight in named], _compute_norm([expected])

@@ -68,7 +68,7 @@ class SequentialKernel:
         self._module = module.to(device)
         self._weights = list_trainable(self._module)
         self._memory = [weight.detach() for weight in self._weights]
-        self._views = self._current_views()
+        self._views = self._get_parameter_views()
         self._held, self._own, self._few, self._backward = held, own, few, backward
         self._loss, self._layout = loss, layout
         self._source, self._work, self._seed, self._device = create_source(data, device), work, seed, device
@@ -136,7 +136,7 @@ class SequentialKernel:
         slots.copy_(copy_to_tensor(vectors.reshape(len(vectors), -1), self._device))
         return None if done is None else as_readonly_tensor(done, self._device)
 
-    def _current_views(self) -> tuple[Tensor, ...]:
+    def _get_parameter_views(self) -> tuple[Tensor, ...]:
         """Return views (1, ...) of the memory that the module's parameters use now."""
         return tuple(weight.detach().unsqueeze(0) for weight in self._weights)
 
@@ -184,10 +184,10 @@ class SequentialKernel:
         self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
         """Take one step on a batch. Return the stack with the parameters' current memory, and the batch's mean loss."""
-        loss, found = self._seeded_gradient(x, y, key)
+        loss, found = self._compute_seeded_gradients(x, y, key)
         if self._own:
             # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
-            stacked = replace(stacked, weights=self._current_views())
+            stacked = replace(stacked, weights=self._get_parameter_views())
         with torch.no_grad():
             unused = {k for k, gradient in enumerate(found) if gradient is None}
             gradients = [
@@ -213,7 +213,7 @@ class SequentialKernel:
             for weight, point in zip(self._weights, points, strict=True):
                 weight.data = point[0]
             try:
-                loss, found = self._seeded_gradient(x.clone(), y, key)  # A custom module may modify its input.
+                loss, found = self._compute_seeded_gradients(x.clone(), y, key)  # A custom module may modify its input.
             finally:
                 for weight, view in zip(self._weights, stacked.weights, strict=True):
                     weight.data = view[0]
@@ -226,7 +226,7 @@ class SequentialKernel:
             self._held.load(buffers)
         return loss
 
-    def _seeded_gradient(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
+    def _compute_seeded_gradients(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return the loss and gradients of a step, with the random draws of a custom module seeded by `key`."""
         if self._own:
             generators.seed_from_key(key, self._device)

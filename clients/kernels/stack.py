@@ -59,9 +59,8 @@ class StackStepper:
         losses, error = self.loss.errors(logits, biases[-1], batch.y, batch.scale)
         gradients: list[Tensor] = []
         for depth in reversed(range(len(weights))):
-            before = (
-                _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
-            )  # Before the weights change.
+            # Before the weights change.
+            before = _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
             if update.plain:
                 kept = 1.0 - update.rate * update.decay
                 _update_weights(weights[depth], error, inputs[depth], update.rate, kept)
@@ -138,14 +137,14 @@ def log_softmax(front: Tensor, left_over: Integers, vector: int) -> Tensor:
     return torch.from_numpy(logs[:, :count].reshape(classes, clients, broad))
 
 
-def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
+def find_simd_remainder(lanes: Integers, broad: int, vector: int) -> Integers:
     """Return the flat indices of the examples at the end of each lane that do not fill a SIMD vector.
 
     These are the last (clients * broad) mod `vector` examples of a lane, where `broad` is the padded batch size.
 
     `lanes` (A,) gives the lane of each row. A lane's rows must be in order, but need not be adjacent.
 
-    >>> left_over(np.array([0, 0, 1]), 3, 4).tolist()
+    >>> find_simd_remainder(np.array([0, 0, 1]), 3, 4).tolist()
     [4, 5, 6, 7, 8]
     """
     # For a few short lanes, plain Python is faster than a dozen NumPy calls.
@@ -173,6 +172,6 @@ def _joined_lanes_match(width: int) -> bool:
 
 def _is_softmax_bitwise_equal(front: Tensor, sizes: Sequence[int], width: int) -> bool:
     lanes = np.repeat(np.arange(len(sizes)), sizes)
-    together = log_softmax(front, left_over(lanes, 1, width), width)
+    together = log_softmax(front, find_simd_remainder(lanes, 1, width), width)
     parts = torch.split(front, list(sizes), dim=1)
     return torch.equal(together, torch.cat([torch.log_softmax(part.contiguous(), dim=0) for part in parts], dim=1))

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.optimizers import Optimizer
-from fedsim.optimizers.pacing import AdaptiveRates, in_rows, scale_steps
+from fedsim.optimizers.pacing import AdaptiveRates, flatten_to_rows, scale_steps
 
 
 @dataclass(frozen=True)
@@ -138,7 +138,7 @@ def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
     >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
     [0.6, 0.3, 0.8, 0.4]
     """
-    norms = [torch.linalg.vector_norm(in_rows(gradient), dim=1) for gradient in gradients]
+    norms = [torch.linalg.vector_norm(flatten_to_rows(gradient), dim=1) for gradient in gradients]
     factor = (most / (torch.linalg.vector_norm(torch.stack(norms), dim=0) + 1e-6)).clamp(max=1.0)  # (A,)
     return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
 

@@ -28,9 +28,9 @@ from torch import Tensor
 from fedsim.clients.batches import Batches, BatchSizes, draw
 from fedsim.clients.device import as_array, as_tensor
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.feed import Step, as_readonly_tensor, may_draw
+from fedsim.clients.kernels.feed import Step, as_readonly_tensor, has_random_examples
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, detect_simd_width, left_over
+from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, detect_simd_width, find_simd_remainder
 from fedsim.clients.kernels.stacked import StackedParameters
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import Layout
@@ -61,7 +61,7 @@ class Lane:
     longest: float | None = None
 
     @property
-    def beside(self) -> Given:
+    def training_inputs(self) -> Given:
         """The strategy's extra training inputs for the lane's clients, such as a drift correction."""
         return PLAIN if self.given is None else self.given(self.clients)
 
@@ -78,7 +78,7 @@ class Lane:
         return result
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether the lane has no room for more clients."""
         return len(self.clients) >= self.capacity
 
@@ -176,10 +176,10 @@ class LaneResults:
     def _train_window(self, first: int) -> dict[int, LaneResult | Exception]:
         """Train the lane `first`, together with as many following lanes as fit into `WINDOW_BYTES`."""
         lane = self._lanes[first]
-        if isinstance(lane.kernel, CompositeKernel) and not lane.full:
+        if isinstance(lane.kernel, CompositeKernel) and not lane.is_full:
             return self._train_composite(first, lane.kernel)
-        if lane.full or not can_share_stream(lane.kernel):
-            return {first: lane.train_separately(lane.beside)}
+        if lane.is_full or not can_share_stream(lane.kernel):
+            return {first: lane.train_separately(lane.training_inputs)}
         size, rows, numbers = len(lane.params), 0, []
         fitting = WINDOW_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
         most = max(len(lane.clients), fitting)  # The first lane is trained whatever its size.
@@ -187,12 +187,12 @@ class LaneResults:
             lane = self._lanes[number]
             rows += len(lane.clients)
             # Results are read in order, so a window ends at the first lane that cannot join it.
-            if len(lane.params) != size or rows > most or lane.full or not can_share_stream(lane.kernel):
+            if len(lane.params) != size or rows > most or lane.is_full or not can_share_stream(lane.kernel):
                 break
             numbers.append(number)
         if len(numbers) == 1:
             lane = self._lanes[first]
-            return {first: lane.train_separately(lane.beside)}
+            return {first: lane.train_separately(lane.training_inputs)}
         found = train_together([self._lanes[number] for number in numbers], self._streams)
         return dict(zip(numbers, found, strict=True))
 
@@ -208,10 +208,10 @@ class LaneResults:
         if len(lanes) > 1:
             # After an error the lanes train alone, so that it is raised for the lane that has caused it.
             with suppress(Exception):
-                givens = [lane.beside for lane in lanes]
+                givens = [lane.training_inputs for lane in lanes]
                 results = kernel.train_together(lanes, givens, self._streams)
                 return dict(enumerate(map(Lane.rebase, lanes, results, givens), first))
-        return {first: lead.train_separately(lead.beside)}
+        return {first: lead.train_separately(lead.training_inputs)}
 
 
 def can_share_stream(kernel: Kernel) -> bool:
@@ -223,7 +223,7 @@ def can_share_stream(kernel: Kernel) -> bool:
         and kernel.update.heavy_ball
         # Random draws are seeded by the client's id, and a stream knows only row numbers.
         and not kernel.work.augment
-        and not may_draw(kernel.source)
+        and not has_random_examples(kernel.source)
         and (
             detect_simd_width() is not None
             if kernel.device.type == "cpu"
@@ -258,20 +258,19 @@ def train_together(lanes: Sequence[Lane], streams: LaneBatcher) -> list[LaneResu
     given: dict[int, Given] = {}
     for number, lane in enumerate(lanes):
         try:
-            beside = lane.beside
+            beside = lane.training_inputs
             if beside.start is None and beside.taken is None and beside.pace is None and beside.on_step is None:
                 given[number] = beside
                 continue
-            result = lane.train_separately(
-                beside
-            )  # A stream supports no other starts, carried batches, adaptive rates or hooks.
+            # A stream supports no other starts, carried batches, adaptive rates or hooks.
+            result = lane.train_separately(beside)
         except Exception as error:  # The error is raised when this lane's result is read.
             found[number] = error
             continue
         rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
         np.copyto(rows, result.deltas)
         found[number] = replace(result, deltas=rows)
-    for group in _batchable_groups(_draw_batches(lanes, given)):
+    for group in _group_batchable_lanes(_draw_batches(lanes, given)):
         for part in _split_into_streams(group):
             count = sum(len(one.rows) for one in part)
             try:
@@ -282,7 +281,7 @@ def train_together(lanes: Sequence[Lane], streams: LaneBatcher) -> list[LaneResu
     return [found[number] for number in range(len(lanes))]
 
 
-def _batchable_groups(drawn: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
+def _group_batchable_lanes(drawn: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
     """Group the lanes that have the same shapes and the same step settings."""
     kinds: dict[Hashable, dict[Hashable, list[_SampledLane]]] = {}
     # The lanes of one run are adjacent, so the expensive key is hashed once per run.
@@ -346,7 +345,7 @@ def _train_in_stream(
         for one, (first, last) in zip(part, ends, strict=True):
             pool[first:last] = one.lane.params  # Each row holds the starting weights until its update replaces them.
         params = as_tensor(pool)
-    order = joined.batches.order
+    order = joined.batches.longest_first
     # Only a CPU has the softmax remainders that `_MultiLaneStepper` reproduces.
     stepper = (
         _MultiLaneStepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
@@ -421,6 +420,6 @@ class _MultiLaneStepper:
         if (rows, broad) not in self._steppers:
             width = detect_simd_width()
             assert width is not None, "lanes are not joined where they cannot be"
-            loss = CrossEntropyOfLanes(left_over=left_over(self._lanes[:rows], broad, width), vector=width)
+            loss = CrossEntropyOfLanes(left_over=find_simd_remainder(self._lanes[:rows], broad, width), vector=width)
             self._steppers[rows, broad] = StackStepper(self._layout, loss)
         return self._steppers[rows, broad].step(stacked, batch, update)

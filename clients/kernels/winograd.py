@@ -32,7 +32,7 @@ _A = torch.tensor([[1.0, 1, 1, 0], [0, 1, -1, -1]])
 _INPUT, _FILTER, _OUTPUT = (torch.kron(matrix, matrix) for matrix in (_B, _G, _A))
 
 
-def suits(shape: Sequence[int], stride: object, padding: object, dilation: object, groups: object) -> bool:
+def is_winograd_faster(shape: Sequence[int], stride: object, padding: object, dilation: object, groups: object) -> bool:
     """Return whether a convolution with a weight of this shape is faster in Winograd's form."""
     plain = stride == dilation == (1, 1) and padding in ((1, 1), "same") and groups == 1
     return plain and tuple(shape[2:]) == (3, 3) and min(shape[:2]) >= MANY_CHANNELS
@@ -42,7 +42,7 @@ def has_suitable_layer(module: nn.Module) -> bool:
     """Return whether `WinogradMode` would speed up a layer of the module."""
     layers = (part for part in module.modules() if isinstance(part, nn.Conv2d))
     shapes = ((one, (one.out_channels, one.in_channels, *one.kernel_size)) for one in layers)
-    return any(suits(shape, one.stride, one.padding, one.dilation, one.groups) for one, shape in shapes)
+    return any(is_winograd_faster(shape, one.stride, one.padding, one.dilation, one.groups) for one, shape in shapes)
 
 
 def has_even_sides(shape: Sequence[int]) -> bool:
@@ -120,7 +120,7 @@ class _Convolve(torch.autograd.Function):
 
 
 class WinogradMode(TorchFunctionMode):
-    """Inside this context, each `nn.Conv2d` that `suits` Winograd's form uses it."""
+    """Inside this context, each `nn.Conv2d` that `is_winograd_faster` Winograd's form uses it."""
 
     def __torch_function__(
         self,
@@ -130,7 +130,7 @@ class WinogradMode(TorchFunctionMode):
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         """Replace a suitable call of `conv2d`, and pass on all other calls."""
-        if func is torch.conv2d and len(args) == 7 and suits(args[1].shape, *args[3:]):
+        if func is torch.conv2d and len(args) == 7 and is_winograd_faster(args[1].shape, *args[3:]):
             x, weight, bias = args[:3]
             # A frozen layer needs no weight gradient, which `differentiate` always computes.
             trains = weight.requires_grad or not (x.requires_grad and torch.is_grad_enabled())

@@ -19,7 +19,7 @@ import numpy as np
 
 from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
-from fedsim.analysis.curves.x_axis import SENT, Measured, over_bytes
+from fedsim.analysis.curves.x_axis import SENT, Measured, plot_against_bytes
 from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.outcome import RunResult
@@ -29,10 +29,10 @@ from fedsim.analysis.paired import (
     PairedDifference,
     RoundsToTarget,
     adjust_by_holm,
+    compute_median_rounds,
+    compute_rounds_difference,
     log_rank,
-    median_reached,
     paired_difference,
-    rounds_difference,
     rounds_to_target,
     t_interval,
 )
@@ -196,7 +196,7 @@ class Comparison:
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
 
     @cached_property
-    def _stored(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+    def _stored_series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """The stored (rounds, values) series that the comparison needs, by (metric, label) and then by seed."""
         wanted = {*SENT, *SOURCES, *(one.metric for one in self._candidate_measures)} | (
             {self.asked.metric} if self.asked else set()
@@ -211,7 +211,7 @@ class Comparison:
     @cached_property
     def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """The stored series, adjusted so that runs with and without personal models can be compared."""
-        found, wanted = dict(self._stored), {metric for metric, _ in self._stored}
+        found, wanted = dict(self._stored_series), {metric for metric, _ in self._stored_series}
         for metric in wanted:
             for label in self.labels:
                 # Without personal models, each client's model is the global one.
@@ -240,7 +240,7 @@ class Comparison:
         """The runs that are missing from their store. They lack probes and round 0, which are not in rounds.csv."""
         begun = {
             (label, seed)
-            for (_, label), found in self._stored.items()
+            for (_, label), found in self._stored_series.items()
             for seed, (rounds, _) in found.items()
             if rounds[0] == 0
         }
@@ -360,7 +360,7 @@ class Comparison:
 
         The result is NaN if a run missed the target.
         """
-        return rounds_difference(self.reached[label], self.reached[self.baseline])
+        return compute_rounds_difference(self.reached[label], self.reached[self.baseline])
 
     def reached_p(self, label: str) -> float:
         """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
@@ -385,7 +385,7 @@ class Comparison:
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
-                median = median_reached(self.reached[label])
+                median = compute_median_rounds(self.reached[label])
                 row["rounds_to_target"] = median.round
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not one.censored for one in self.reached[label])
@@ -425,17 +425,17 @@ class Comparison:
             if any(found.count for found in rows.values()):
                 panels.insert(2, ForestPlot(f"{titles[name].title}: paired difference to {self.baseline}", rows))
             sent = {label: next(filter(None, (self.series(m, label) for m in SENT)), []) for label in self.labels}
-            bytes_too = over_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
+            bytes_too = plot_against_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
             panels += [] if bytes_too is None else [bytes_too]
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
             *arrange_panels(panels, self.budgets, self._read_completed, self.labels),
             *staleness,
-            *self._over_clients(),
+            *self._build_client_panels(),
         ]
 
-    def _over_clients(self) -> list[Panel]:
+    def _build_client_panels(self) -> list[Panel]:
         ended = {
             label: [e for e in self.entries if e.label == label and not e.outcome.exit_code] for label in self.labels
         }
@@ -453,7 +453,7 @@ class Comparison:
         return f"Comparison({self.name}: {', '.join(self.labels)}; {len(self.seeds)} seeds; {self.folder})"
 
     def _repr_html_(self) -> str:
-        return html_of_comparison(self)
+        return render_comparison_html(self)
 
     def _target_of(self, measure: Measure) -> float | None:
         return self.target.value if self.target is not None and self.target.metric == measure.metric else None
@@ -502,7 +502,7 @@ def build_tables(found: Comparison) -> list[TextTable]:
     """Return a comparison's text tables: tuning results, one table per metric, and the cost to reach the target."""
     result = [] if found.tuning is None else [found.tuning.as_table()]
     result += [_measure_table(found, k) for k in range(len(found.measures))]
-    result += [] if found.target is None else [_target_table(found)]
+    result += [] if found.target is None else [_build_target_table(found)]
     return result + [table for _, table in list_budget_tables(found)]
 
 
@@ -555,7 +555,7 @@ def _measure_table(found: Comparison, place: int) -> TextTable:
     return TextTable(f"{measure.title} ({when}{describe_direction(measure.metric)})", header, tuple(rows))
 
 
-def _target_table(found: Comparison) -> TextTable:
+def _build_target_table(found: Comparison) -> TextTable:
     assert found.target is not None, "the comparison has no target"
     target, rows = found.target, []
     sign = "at least" if higher_is_better(target.metric) else "at most"
@@ -563,7 +563,7 @@ def _target_table(found: Comparison) -> TextTable:
     for label in found.labels:
         reached = found.reached[label]
         count = sum(not one.censored for one in reached)
-        cells = [found.shown(label), str(median_reached(reached)), f"{count}/{len(reached)}"]
+        cells = [found.shown(label), str(compute_median_rounds(reached)), f"{count}/{len(reached)}"]
         if label == found.baseline:
             cells += ["baseline", ""]
         else:
@@ -583,7 +583,7 @@ def _format_p_value(found: PairedDifference) -> str:
     return "<1e-16" if found.p_value < 1e-16 else format_number(found.p_value, ".2g")
 
 
-def html_of_comparison(found: Comparison) -> str:
+def render_comparison_html(found: Comparison) -> str:
     """Return a comparison as HTML for a notebook: its tables and its failed runs."""
     body = "".join(table.as_html() for table in build_tables(found))
     lost = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in found.failed]

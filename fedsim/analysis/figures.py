@@ -16,8 +16,8 @@ import numpy as np
 
 from fedsim.analysis.bands import ConfidenceBand
 from fedsim.analysis.paired import PairedDifference
-from fedsim.metrics.registry import format_unit, get_display_name, get_metric_or_placeholder, metric_of
-from fedsim.system.plot_style import SOFT, STYLE, plain_ticks
+from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
+from fedsim.system.plot_style import SOFT, STYLE, set_plain_log_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -44,18 +44,18 @@ class Panel:
         return format_unit(self.metric)
 
     @property
-    def range(self) -> tuple[float, float]:
+    def positive_range(self) -> tuple[float, float]:
         """The lowest and the highest positive value of the mean curves, or (0, 0) if no value is positive."""
         means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.curves.values())])
         return (float(means.min()), float(means.max())) if len(means) else (0.0, 0.0)
 
     @property
-    def floor(self) -> float | None:
+    def log_axis_floor(self) -> float | None:
         """The value at which bands are clipped on a log y axis, or None if the axis is linear.
 
         A log axis is used if lower is better and the means span more than a factor of 5.
         """
-        low, high = self.range
+        low, high = self.positive_range
         return low / 3 if get_metric_or_placeholder(self.metric).better == "lower" and high > 5 * low > 0 else None
 
 
@@ -67,7 +67,7 @@ class ForestPlot:
     rows: Mapping[str, PairedDifference]
 
 
-def labels_of(panels: Sequence[Panel | ForestPlot]) -> list[str]:
+def list_curve_labels(panels: Sequence[Panel | ForestPlot]) -> list[str]:
     """Return all curve labels in order of appearance. A label's index determines its color."""
     return list(dict.fromkeys(label for panel in panels if isinstance(panel, Panel) for label in panel.curves))
 
@@ -92,7 +92,7 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
     from matplotlib import rc_context
     from matplotlib.lines import Line2D
 
-    labels = labels_of(panels)
+    labels = list_curve_labels(panels)
     columns = 1 if len(panels) == 1 else 2 if len(panels) in (2, 4) else 3
     rows = max(1, ceil(len(panels) / columns))
     longest = max(map(len, labels), default=0)
@@ -130,7 +130,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     """Draw the curves of a panel with their bands. `scale` multiplies line widths and marker sizes."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    positive = panel.floor
+    positive = panel.log_axis_floor
     for label, curve in panel.curves.items():
         k = labels.index(label)
         colour = COLOURS[k % len(COLOURS)]
@@ -164,7 +164,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     if _needs_log_x(panel):
         axes.set_xscale("log")
-        plain_ticks(axes.xaxis)
+        set_plain_log_ticks(axes.xaxis)
     axes.margins(x=0.01)
     axes.grid(axis="y", color=GRID, lw=0.8)
     axes.set_axisbelow(True)
@@ -173,7 +173,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
 def _needs_log_x(panel: Panel) -> bool:
     """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
-    if metric_of(panel.over) is None:  # The axis is a property of the clients, such as p_i.
+    if get_metric_definition(panel.over) is None:  # The axis is a property of the clients, such as p_i.
         starts = [float(curve.rounds[0]) for curve in panel.curves.values() if len(curve.rounds)]
         return max(ends, default=0) > 20 * min(starts, default=0) > 0
     return panel.over != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
@@ -183,9 +183,9 @@ def _log_scale(axes: Axes, panel: Panel) -> None:
     """Make the y axis logarithmic, starting slightly below the lowest mean, with tick labels in plain notation."""
     from matplotlib.ticker import LogLocator, NullFormatter
 
-    low, high = panel.range
+    low, high = panel.positive_range
     axes.set_yscale("log")
-    plain_ticks(axes.yaxis)
+    set_plain_log_ticks(axes.yaxis)
     axes.set_ylim(bottom=low / 1.35)
     if high / low < 100:
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))

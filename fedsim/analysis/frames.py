@@ -58,7 +58,7 @@ def load(
     from fedsim.store.database import Store
 
     if not isinstance(store, Store):
-        folder = _folder_of_runs(store)
+        folder = _find_runs_folder(store)
         runs = [str(folder)] if runs is None and folder is not None else runs
     with nullcontext(store) if isinstance(store, Store) else open_for_reading(store) as opened:
         frame, problems = load_checked(opened, runs, metrics)
@@ -67,7 +67,7 @@ def load(
     return frame
 
 
-def _folder_of_runs(store: str | Path) -> Path | None:
+def _find_runs_folder(store: str | Path) -> Path | None:
     """Return the folder of the run or study that `store` names, or None if it names a whole store."""
     if "://" in str(store):
         return None
@@ -262,7 +262,7 @@ def chosen(rows: Sequence[RunRow], words: Sequence[str], *, moved: bool = True) 
         if not word.strip():  # Usually an unset shell variable. It would be a prefix of every id.
             raise ScenarioError("the run argument is empty; give an id, a name or a folder")
         place = os.path.abspath(place_of(word))
-        exact = [row for row in rows if word in (row.run, row.name)] or _in_folder(rows, place)
+        exact = [row for row in rows if word in (row.run, row.name)] or _list_runs_in_folder(rows, place)
         exact = exact or (_find_by_summaries(rows, place) if moved else [])
         hits = exact or [row for row in rows if row.run.startswith(word)]
         if not hits:
@@ -276,7 +276,7 @@ def chosen(rows: Sequence[RunRow], words: Sequence[str], *, moved: bool = True) 
     return list(found.values())
 
 
-def _in_folder(rows: Sequence[RunRow], place: str) -> list[RunRow]:
+def _list_runs_in_folder(rows: Sequence[RunRow], place: str) -> list[RunRow]:
     """Return the runs stored for a folder, newest first. Runs that were overwritten by later ones are excluded."""
     latest: dict[str, RunRow] = {}
     for row in rows:

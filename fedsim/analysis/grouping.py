@@ -98,7 +98,7 @@ def _find_latest_run_per_seed(runs: Iterable[RunDescription]) -> dict[int, str]:
     return {seed: about.run for seed, about in found.items()}
 
 
-def not_counted(groups: Iterable[RunGroup]) -> str:
+def describe_excluded_runs(groups: Iterable[RunGroup]) -> str:
     """Describe the runs that are excluded from the results of these groups. Empty if there are none."""
     return "; ".join(f"{group.label}: {group.not_counted}" for group in groups if group.not_counted)
 
@@ -186,15 +186,15 @@ def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
     for about in runs:
         text = SECTION.sub(lambda found: "" if found[0].partition(":")[0] in NOT_COMPARED else found[0], about.scenario)
         # A long scenario is only partly parsed, so compare its text.
-        key = text if len(text) > LONGEST_SHARED else frozenset(_grouping_settings(about).items())
+        key = text if len(text) > LONGEST_SHARED else frozenset(_get_grouping_settings(about).items())
         together.setdefault(key, []).append(about)
     labels = _build_group_labels(
-        [_grouping_settings(members[0]) for members in together.values()], list(together.values())
+        [_get_grouping_settings(members[0]) for members in together.values()], list(together.values())
     )
     return [RunGroup(label, tuple(members)) for label, members in zip(labels, together.values(), strict=True)]
 
 
-def _grouping_settings(about: RunDescription) -> dict[str, str]:
+def _get_grouping_settings(about: RunDescription) -> dict[str, str]:
     """Return the settings that a run is grouped by, or its name and strategy if the scenario has none."""
     return _select_compared_keys(about.scenario) or {"name": about.name, "strategy.name": about.strategy}
 
@@ -207,11 +207,15 @@ def _select_compared_keys(scenario: str) -> dict[str, str]:
     }
 
 
-def common_name(names: Iterable[str]) -> str:
+def find_common_name(names: Iterable[str]) -> str:
     """Return the scenario name that these run names share, or an empty string if they share none.
 
-    >>> common_name(["digits: fedavg", "digits: mifa"]), common_name(["one", "one"]), common_name(["one", "two"])
-    ('digits', 'one', '')
+    >>> find_common_name(["digits: fedavg", "digits: mifa"])
+    'digits'
+    >>> find_common_name(["one", "one"])
+    'one'
+    >>> find_common_name(["one", "two"])
+    ''
     """
     found = {*names}
     common = found if len(found) == 1 else {name.partition(": ")[0] for name in found}

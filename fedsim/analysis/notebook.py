@@ -57,7 +57,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     return plot(str(summary.get("name", "")), panels)
 
 
-def html_of_run(run: str, folder: str, summary: Mapping[str, Any]) -> str:
+def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     """Return an HTML table with a run's identity, status and final metrics."""
     facts = {"run": run, **{name: summary.get(name) for name in ("strategy", "seed", "clients", "rounds", "status")}}
     facts |= {"reason": summary.get("reason"), "folder": folder}

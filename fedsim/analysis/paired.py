@@ -33,7 +33,7 @@ class ConfidenceInterval:
     count: int
 
     @property
-    def half(self) -> float:
+    def half_width(self) -> float:
         """Half the interval's width. It is 0 if the width is only a rounding error."""
         half = (self.high - self.low) / 2
         return 0.0 if half < 1e-12 * abs(self.mean) else half
@@ -159,7 +159,7 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
     return RoundsToTarget(int(rounds[-1]) if len(rounds) else 0, censored=True)
 
 
-def rounds_difference(
+def compute_rounds_difference(
     found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
 ) -> PairedDifference:
     """Return the paired difference `found - times * baseline` in rounds to a target. It is NaN if a run is censored.
@@ -168,7 +168,7 @@ def rounds_difference(
     lowest and the highest possible differences, and the p-value is that of the possible differences closest to zero.
 
     >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
-    >>> apart = rounds_difference([late, late], [soon, soon])
+    >>> apart = compute_rounds_difference([late, late], [soon, soon])
     >>> apart.mean, apart.low, apart.high
     (10.0, 1.0, 19.0)
     """
@@ -219,7 +219,7 @@ def log_rank_z(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarge
     with np.errstate(invalid="ignore"):  # there may be no variance
         test = logrank(ours, theirs)
     if test.pvalue == test.pvalue:
-        return float(test.statistic), _permutation_p(_log_rank_scores([*found, *baseline]), len(found))
+        return float(test.statistic), _compute_permutation_p_value(_log_rank_scores([*found, *baseline]), len(found))
     rounds, others = ({one.round for one in those if not one.censored} for those in (found, baseline))
     return (0.0, 1.0) if rounds == others else (nan, nan)
 
@@ -232,7 +232,7 @@ def _log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
     return scores
 
 
-def _permutation_p(scores: npt.NDArray[np.float64], size: int) -> float:
+def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> float:
     """Return the two-sided permutation p-value for the sum of the first `size` scores.
 
     The p-value is the fraction of subsets of that size whose sum is at least as far from 0.
@@ -269,14 +269,18 @@ def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64
     return [sums[sizes == size] for size in range(len(scores) + 1)]
 
 
-def median_reached(found: Sequence[RoundsToTarget]) -> RoundsToTarget:
+def compute_median_rounds(found: Sequence[RoundsToTarget]) -> RoundsToTarget:
     """Return the median round in which the seeds reached the target. It is censored if fewer than half did.
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 
-    >>> str(median_reached([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
+    >>> str(compute_median_rounds([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
     '20'
-    >>> str(median_reached([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(30, censored=True)]))
+    >>> str(
+    ...     compute_median_rounds(
+    ...         [RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(30, censored=True)]
+    ...     )
+    ... )
     '>30'
     """
     assert found, "no seeds"

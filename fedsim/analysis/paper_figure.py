@@ -11,7 +11,7 @@ from math import ceil
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.analysis.figures import COLOURS, DASHES, ForestPlot, Panel, draw_curves, draw_forest, labels_of
+from fedsim.analysis.figures import COLOURS, DASHES, ForestPlot, Panel, draw_curves, draw_forest, list_curve_labels
 from fedsim.system.plot_style import STYLE
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def render_vector_figure(
     from matplotlib.lines import Line2D
 
     assert panels, "a figure needs at least one panel"
-    labels = labels_of(panels)
+    labels = list_curve_labels(panels)
     wide = len(panels) > STACKED if width is None else width == "text"
     columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
     rows = ceil(len(panels) / columns)

@@ -12,7 +12,7 @@ from math import floor, isfinite, log10
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired import LEVEL, ConfidenceInterval, median_reached, paired_difference
+from fedsim.analysis.paired import LEVEL, ConfidenceInterval, compute_median_rounds, paired_difference
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
 
@@ -99,7 +99,7 @@ def as_csv(found: Comparison) -> str:
             row[f"{measure.name}_seeds"] = one.count
             row[f"{measure.name}_best"] = label == find_significant_winner(found, measure)
         if found.target is not None:
-            row["rounds_to_target"] = str(median_reached(found.reached[label]))
+            row["rounds_to_target"] = str(compute_median_rounds(found.reached[label]))
         rows.append(row)
     return escape_text_cells(pd.DataFrame(rows)).to_csv(index=False)
 
@@ -143,7 +143,7 @@ def _format_cell(one: ConfidenceInterval, bold: bool, form: TableSyntax) -> str:
         return "–" if form is _MARKDOWN else "--"
     size = floor(log10(abs(one.mean))) if one.mean else 0
     power = size if not -3 <= size <= 5 else 0
-    mean, half = format_mean_and_half_width(one.mean / 10.0**power, one.half / 10.0**power)
+    mean, half = format_mean_and_half_width(one.mean / 10.0**power, one.half_width / 10.0**power)
     mean = form.bold.format(mean) if bold else mean
     text = form.interval.format(mean, half) if half else mean
     if power:
@@ -184,7 +184,7 @@ def _build_rows(found: Comparison, form: TableSyntax) -> list[list[str]]:
             *(_format_cell(one, label == winners[name], form) for name, one in intervals.items()),
         ]
         if found.target is not None:
-            row.append(form.value.format(str(median_reached(found.reached[label]))))
+            row.append(form.value.format(str(compute_median_rounds(found.reached[label]))))
         rows.append(row)
     return rows
 

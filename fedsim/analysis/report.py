@@ -21,7 +21,14 @@ from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
 from fedsim.analysis.figures import ForestPlot, Panel, draw
 from fedsim.analysis.frames import describe_stored_run
-from fedsim.analysis.grouping import NOT_COMPARED, RunGroup, common_name, flatten_yaml, group_by_scenario, not_counted
+from fedsim.analysis.grouping import (
+    NOT_COMPARED,
+    RunGroup,
+    describe_excluded_runs,
+    find_common_name,
+    flatten_yaml,
+    group_by_scenario,
+)
 from fedsim.analysis.page.page import PageSection, page
 from fedsim.analysis.paired import PairedDifference, adjust_by_holm, paired_difference, t_interval
 from fedsim.analysis.paper_figure import render_vector_figure
@@ -73,14 +80,14 @@ class Report:
     title: str
 
     @cached_property
-    def grouped(self) -> list[RunGroup]:
+    def run_groups(self) -> list[RunGroup]:
         """The groups, in the order in which the runs began."""
         ordered = sorted(self.rows, key=lambda row: row.started)
-        common = f"{common_name(row.name for row in self.rows)}: "
+        common = f"{find_common_name(row.name for row in self.rows)}: "
         return group_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
 
     @cached_property
-    def _parts(self) -> dict[Pair, Series]:
+    def _series_by_run(self) -> dict[Pair, Series]:
         wanted = (*self._candidate_metrics, *SOURCES)
         kept = [
             (row.run, metric) for row in self.rows for metric in wanted if not scores_untrained(metric, row.summary)
@@ -100,24 +107,28 @@ class Report:
 
     def _get_group_series(self, group: RunGroup, metric: str) -> dict[int, Series]:
         """Return the (rounds, values) series of a metric for each seed of a group."""
-        found = {seed: self._parts.get((run, metric)) for seed, run in group.by_seed.items()}
+        found = {seed: self._series_by_run.get((run, metric)) for seed, run in group.by_seed.items()}
         return {seed: one for seed, one in found.items() if one is not None}
 
     def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
         """Return a metric's series by seed for the group `label`. Empty if the group is excluded from statistics."""
-        group = next(group for group in self.grouped if group.label == label)
+        group = next(group for group in self.run_groups if group.label == label)
         return self._get_group_series(group, metric) if group.results or len(self.rows) == 1 else {}
 
     @cached_property
     def budgets(self) -> list[BudgetCurves]:
         """The first metric against simulated time and client updates. Empty unless all runs simulate time."""
-        labels = [group.label for group in self.grouped]
-        return [one for metric, _ in self.measured[:1] for one in place_on_budgets(metric, labels, self._read_counted)]
+        labels = [group.label for group in self.run_groups]
+        return [
+            one
+            for metric, _ in self.reported_metrics[:1]
+            for one in place_on_budgets(metric, labels, self._read_counted)
+        ]
 
     @cached_property
-    def measured(self) -> list[tuple[str, str]]:
+    def reported_metrics(self) -> list[tuple[str, str]]:
         """The (name, display name) of each metric in the report that at least one run has."""
-        there = {metric for _, metric in self._parts}
+        there = {metric for _, metric in self._series_by_run}
         return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in there]
 
     def compute_final_values(self, metric: str) -> list[dict[int, float]]:
@@ -129,17 +140,18 @@ class Report:
             return float(np.mean(kept)) if len(kept) else float("nan")
 
         found = [
-            {seed: value(one) for seed, one in self._get_group_series(group, metric).items()} for group in self.grouped
+            {seed: value(one) for seed, one in self._get_group_series(group, metric).items()}
+            for group in self.run_groups
         ]
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
             return found
-        return [one if group.results else {} for group, one in zip(self.grouped, found, strict=True)]
+        return [one if group.results else {} for group, one in zip(self.run_groups, found, strict=True)]
 
     def compute_differences(self, metric: str) -> dict[str, PairedDifference]:
         """Return each group's paired difference to the first group, by label."""
         values = self.compute_final_values(metric)
         found = {}
-        for group, ours in list(zip(self.grouped, values, strict=True))[1:]:
+        for group, ours in list(zip(self.run_groups, values, strict=True))[1:]:
             seeds = sorted(ours.keys() & values[0].keys())
             found[group.label] = paired_difference([ours[s] for s in seeds], [values[0][s] for s in seeds])
         return found
@@ -148,9 +160,9 @@ class Report:
     def panels(self) -> list[Panel | ForestPlot]:
         """The curves of every metric, and a forest plot of the paired differences in the first metric."""
         made: list[Panel | ForestPlot] = []
-        for metric, title in self.measured:
+        for metric, title in self.reported_metrics:
             curves: dict[str, ConfidenceBand] = {}
-            for group in self.grouped:
+            for group in self.run_groups:
                 curve = compute_band(
                     list(self._get_group_series(group, metric).values()), places=400, ended=bool(group.results)
                 )
@@ -159,30 +171,30 @@ class Report:
                     curves[group.label] = curve
             if curves:
                 made.append(Panel(title, curves, metric))
-        if self.measured:
-            metric, title = self.measured[0]
+        if self.reported_metrics:
+            metric, title = self.reported_metrics[0]
             rows = {label: found for label, found in self.compute_differences(metric).items() if found.count}
             if rows:
                 made.insert(
-                    min(2, len(made)), ForestPlot(f"{title}: paired difference to {self.grouped[0].label}", rows)
+                    min(2, len(made)), ForestPlot(f"{title}: paired difference to {self.run_groups[0].label}", rows)
                 )
-        labels = [group.label for group in self.grouped]
+        labels = [group.label for group in self.run_groups]
         summaries = {row.run: row.summary for row in self.rows}
         staleness = build_staleness_panels(
-            {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.grouped}
+            {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.run_groups}
         )
         arranged = arrange_panels(made, self.budgets, self._read_counted, labels)
-        return [*arranged, *staleness, *self._build_cluster_curves(), *self._over_clients()]
+        return [*arranged, *staleness, *self._build_cluster_curves(), *self._build_client_panels()]
 
-    def _over_clients(self) -> list[Panel]:
+    def _build_client_panels(self) -> list[Panel]:
         """Return the curves over clients, from each run's latest per-client evaluation."""
-        found = {g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.grouped}
+        found = {g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.run_groups}
         return build_client_panels({label: [one[1] for one in seeds if one] for label, seeds in found.items()})
 
     def _build_cluster_curves(self) -> list[Panel]:
         """Return the per-cluster curves. Only each group's first seed is used, as cluster numbers vary by seed."""
-        alone, curves = len(self.grouped) == 1, dict[str, dict[str, ConfidenceBand]]()
-        for group in self.grouped:
+        alone, curves = len(self.run_groups) == 1, dict[str, dict[str, ConfidenceBand]]()
+        for group in self.run_groups:
             run = group.by_seed[min(group.by_seed)]
             found_names = [
                 name for name in list_metric_names(self.store, run) if name.startswith("cluster_") and "." in name
@@ -197,21 +209,21 @@ class Report:
     def setup(self) -> TextTable:
         """The scenario settings of each group. Settings that differ between groups come first."""
         leaves = [
-            flatten_yaml(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.grouped
+            flatten_yaml(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.run_groups
         ]
         keys = list(dict.fromkeys(key for one in leaves for key in one))
         shown = [key for key in keys if key.split(".")[0] not in NOT_COMPARED - {"engine", "evaluate"}]
         kept = [key for key in shown if any(one.get(key, "null") != "null" for one in leaves)]
         kept.sort(key=lambda key: len({one.get(key) for one in leaves}) == 1)
-        seeds = ("seeds", *(", ".join(map(str, sorted(group.by_seed))) for group in self.grouped))
-        out = [("not counted", *(group.not_counted for group in self.grouped))] if self.not_counted else []
+        seeds = ("seeds", *(", ".join(map(str, sorted(group.by_seed))) for group in self.run_groups))
+        out = [("not counted", *(group.not_counted for group in self.run_groups))] if self.not_counted else []
         rows = [(key, *(_truncate(one.get(key, "")) for one in leaves)) for key in kept[:60]]
-        return TextTable("Settings", ("", *(group.label for group in self.grouped)), (seeds, *out, *rows))
+        return TextTable("Settings", ("", *(group.label for group in self.run_groups)), (seeds, *out, *rows))
 
     @property
     def not_counted(self) -> str:
         """A description of the excluded runs by group. Empty if there are none, or if the report has one run."""
-        return not_counted(self.grouped) if len(self.rows) > 1 else ""
+        return describe_excluded_runs(self.run_groups) if len(self.rows) > 1 else ""
 
     @cached_property
     def tables(self) -> list[TextTable]:
@@ -222,16 +234,16 @@ class Report:
         if len(self.rows) == 1:
             only = [
                 (title, f"{value:.4g}")
-                for metric, title in self.measured
+                for metric, title in self.reported_metrics
                 for value in self.compute_final_values(metric)[0].values()
             ]
             return [TextTable("Results", ("", "last or mean value"), tuple(only))]
         made = []
-        for metric, title in self.measured:
+        for metric, title in self.reported_metrics:
             values, differences = self.compute_final_values(metric), self.compute_differences(metric)
             adjusted = adjust_by_holm([found.p_value for found in differences.values()])
             rows = []
-            for place, (group, ours) in enumerate(zip(self.grouped, values, strict=True)):
+            for place, (group, ours) in enumerate(zip(self.run_groups, values, strict=True)):
                 found = differences.get(group.label)
                 cells = ("baseline", "", "", "")
                 if found is not None:
@@ -241,9 +253,9 @@ class Report:
                     (group.label, format_with_interval(t_interval(list(ours.values()))), str(len(ours)), *cells)
                 )
             when = "mean over rounds" if metric in PER_ROUND else "last evaluation"
-            header = ("", "mean ± 95 %", "seeds", f"difference to {self.grouped[0].label}", "pairs", "p", "p (Holm)")
+            header = ("", "mean ± 95 %", "seeds", f"difference to {self.run_groups[0].label}", "pairs", "p", "p (Holm)")
             made.append(TextTable(f"{title} ({when}{describe_direction(metric)})", header, tuple(rows)))
-        return made + [curves.tabulate_values(self.grouped[0].label) for curves in self.budgets]
+        return made + [curves.tabulate_values(self.run_groups[0].label) for curves in self.budgets]
 
     @cached_property
     def provenance(self) -> TextTable:
@@ -269,7 +281,7 @@ class Report:
         """Return a PNG of the participation in each group's first seed. Identical schedules are drawn once."""
         drawn: list[tuple[str, dict[str, Any]]] = []
         clients = {row.run: row.num_clients for row in self.rows}
-        for group in self.grouped:
+        for group in self.run_groups:
             run = group.by_seed[min(group.by_seed)]
             found = compute_block_rates(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
             if found["share"] and found not in [other for _, other in drawn]:
@@ -283,7 +295,7 @@ class Report:
 
     def draw_clusters(self, width: float = NARROW) -> bytes | None:
         """Return a PNG of the cluster assignments in each group's first seed, or None if no run has clusters."""
-        runs = {group.label: group.by_seed[min(group.by_seed)] for group in self.grouped}
+        runs = {group.label: group.by_seed[min(group.by_seed)] for group in self.run_groups}
         drawn = [
             (label, found)
             for label, run in runs.items()
@@ -293,7 +305,7 @@ class Report:
 
     def to_html(self) -> str:
         """Return the report as a self-contained HTML page."""
-        first, sections = self.grouped[0], [PageSection.from_table(table) for table in self.tables]
+        first, sections = self.run_groups[0], [PageSection.from_table(table) for table in self.tables]
         pictures = (
             ("Participation", "Clients by rounds; dark cells mark participation", self.draw_participation()),
             ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_clusters()),
@@ -333,7 +345,7 @@ def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None)
     """Return the report on the runs in `rows`, which must not be empty. The default title is their common name."""
     if not rows:
         raise ScenarioError("a report needs at least one run")
-    return Report(store, tuple(rows), title or common_name(row.name for row in rows) or f"{len(rows)} runs")
+    return Report(store, tuple(rows), title or find_common_name(row.name for row in rows) or f"{len(rows)} runs")
 
 
 def _truncate(text: str, most: int = 48) -> str:

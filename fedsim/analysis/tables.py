@@ -75,7 +75,7 @@ def format_with_interval(found: ConfidenceInterval) -> str:
     """
     if not isfinite(found.mean):
         return "–"
-    return f"{found.mean:.4g} ± {found.half:.2g}" if isfinite(found.half) else f"{found.mean:.4g}"
+    return f"{found.mean:.4g} ± {found.half_width:.2g}" if isfinite(found.half_width) else f"{found.mean:.4g}"
 
 
 def format_difference(found: PairedDifference, form: str = ".3g") -> str:
@@ -84,5 +84,5 @@ def format_difference(found: PairedDifference, form: str = ".3g") -> str:
         return "–"
     if not isfinite(found.low):
         return f"{found.mean:+{form}}"
-    middle = 0.0 if abs(found.mean) < 1e-9 * found.half else found.mean  # Show a rounding error as zero.
+    middle = 0.0 if abs(found.mean) < 1e-9 * found.half_width else found.mean  # Show a rounding error as zero.
     return f"{middle:+{form}} [{found.low:+{form}}, {found.high:+{form}}]"

@@ -31,7 +31,7 @@ class TuningResult:
     results: tuple[float, ...]
 
     @property
-    def words(self) -> str:
+    def settings_text(self) -> str:
         """The values as text: `client.lr=0.1, strategy.beta=0.5`."""
         return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
 
@@ -61,7 +61,7 @@ class Tuning:
     averaged: int = 1
 
     @cached_property
-    def picked(self) -> dict[str, TuningResult]:
+    def best_by_method(self) -> dict[str, TuningResult]:
         """The best grid point of each tuned method, by label."""
         found: dict[str, TuningResult] = {}
         for one in self.tried:
@@ -85,7 +85,7 @@ class Tuning:
 
     def describe_point(self, one: TuningResult) -> str:
         """Return a grid point's note in the table: whether it was picked, and whether it lies at the grid's edge."""
-        if self.picked[one.label] is not one:
+        if self.best_by_method[one.label] is not one:
             return ""
         if self._get_score(one) == float("-inf"):
             return "picked, although every setting had an unfinished run"
@@ -99,12 +99,12 @@ class Tuning:
         return f"{get_display_name(self.metric)} on {on}"
 
     @property
-    def sentences(self) -> list[str]:
+    def summary_lines(self) -> list[str]:
         """One line for each method's picked setting, and one for each key that was not tuned."""
         found = []
-        for label, one in self.picked.items():
+        for label, one in self.best_by_method.items():
             more = self.describe_point(one).removeprefix("picked").lstrip(";, ")
-            found.append(f"picked for {label}: {one.words}" + (f" ({more})" if more else ""))
+            found.append(f"picked for {label}: {one.settings_text}" + (f" ({more})" if more else ""))
         return [*found, *(f"{key} not tuned for {label}: {why}" for (label, key), why in self.kept.items())]
 
     def as_table(self) -> TextTable:
@@ -119,7 +119,7 @@ class Tuning:
             )
             for one in self.tried
         ]
-        others = dict.fromkeys(label for label, _ in self.kept if label not in self.picked)
+        others = dict.fromkeys(label for label, _ in self.kept if label not in self.best_by_method)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
         end, seeds = describe_final_values(self.last, self.averaged), ", ".join(map(str, self.seeds))
         title = f"tuning: {self.criterion} ({end}{describe_direction(self.metric)}; seeds {seeds})"
@@ -137,8 +137,8 @@ class Tuning:
                 "seed": seed,
                 "metric": self.metric,
                 "value": value,
-                "picked": self.picked[one.label] is one,
-                "edge": self.picked[one.label] is one and bool(self.find_keys_at_edge(one)),
+                "picked": self.best_by_method[one.label] is one,
+                "edge": self.best_by_method[one.label] is one and bool(self.find_keys_at_edge(one)),
             }
             for one in self.tried
             for seed, value in zip(self.seeds, one.results, strict=True)
@@ -151,7 +151,7 @@ class Tuning:
                 "label": one.label,
                 "values": dict(one.values),
                 "results": one.results,
-                "picked": self.picked[one.label] is one,
+                "picked": self.best_by_method[one.label] is one,
                 "edges": self.find_keys_at_edge(one),
             }
             for one in self.tried

@@ -144,9 +144,8 @@ class NodeGrid(FixedGrid):
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """Wait for the replies to some messages; return them in the order of the ids."""
-        return cast(
-            list[Message], self._collect_replies(message_ids)
-        )  # Only fedsim's tasks are answered with a `Reply`.
+        # Only fedsim's tasks are answered with a `Reply`.
+        return cast(list[Message], self._collect_replies(message_ids))
 
     def _collect_replies(self, message_ids: Iterable[str]) -> list[Message | Reply]:
         wanted = [message_id for message_id in message_ids if message_id in self._sent]

@@ -24,13 +24,13 @@ def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host 
     CapacityError : the plan needs a GPU, and CUDA is not usable in this process or the model does not fit.
     """
     if plan.device == "cpu":
-        with gpu.hidden_on_cpu(plan.device):  # a Flower app may choose its device when it is imported
+        with gpu.hiding_gpus_on_cpu(plan.device):  # a Flower app may choose its device when it is imported
             return _create(plan, data, nodes)
     gpu.require_cuda()
     with gpu.explaining_gpu_errors("while loading the model and the data"):
         numerics.configure_gpu(deterministic=plan.deterministic)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
-        lane_bytes = int(min(LANE_BYTES["cuda"], gpu.total_bytes() // 2) * plan.gpu_share)
+        lane_bytes = int(min(LANE_BYTES["cuda"], gpu.get_gpu_memory_bytes() // 2) * plan.gpu_share)
         work = replace(plan.work, lane_bytes=plan.work.lane_bytes or lane_bytes)
         task = plan.task
         if task is not None:

@@ -37,7 +37,7 @@ def build_model_record(given: ArrayRecord, order: Order) -> ArrayRecord:
     return arrays.record(**{PARAMS: given[PARAMS].numpy(), **shared})
 
 
-def model_versions(task: Task) -> ArrayRecord:
+def build_versions_record(task: Task) -> ArrayRecord:
     """Return the record of an asynchronous step's large arrays: each model version and the vectors sent with it."""
     assert task.buffered is not None
     found = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
@@ -242,7 +242,7 @@ def unpack_values(content: RecordDict) -> list[Any]:
     return [arrays[str(place)].reshape(value) if str(place) in arrays else value for place, value in values]
 
 
-def num_bytes(content: RecordDict) -> int:
+def count_message_bytes(content: RecordDict) -> int:
     """Return the size in bytes of the values in a message's config records."""
     return sum(
         len(value) if isinstance(value, bytes | str) else 8

@@ -20,7 +20,7 @@ PROXIMAL_MU = "proximal-mu"
 """The config key under which FedProx sends its mu to the clients."""
 
 
-def named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
+def to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
     """Return a flat parameter vector as one Flower array per tensor."""
     return arrays.record(**layout.views(params))
 
@@ -67,7 +67,7 @@ def encode(
         is_zero = not np.any(delta)  # Flower's function would divide by a norm of zero.
         clipped = not is_zero and compute_adaptive_clip_model_update(moved, [start], instruction.clipping_norm)
         metrics[KEY_NORM_BIT] = int(clipped)
-    content = RecordDict({ARRAYS: named_arrays(layout, moved[0]), METRICS: MetricRecord(metrics)})
+    content = RecordDict({ARRAYS: to_named_arrays(layout, moved[0]), METRICS: MetricRecord(metrics)})
     if buffers is not None and len(buffers):
         content[BUFFERS] = arrays.record(**{BUFFERS: buffers})
     return content

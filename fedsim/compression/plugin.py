@@ -25,7 +25,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         read: Row = code(self, vector, chance)
         if np.shape(read) != np.shape(vector):
             text = f"`code` returned shape {np.shape(read)}, expected {np.shape(vector)}"
-            raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
+            raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
         return read
 
     return build_plugin_config(extension_point, plugin_ref, "codec", cls, methods={"code": coding}, guard=CALLED)

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, count_kept_entries, too_many
+from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, check_k_fits_length, count_kept_entries
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,4 +53,4 @@ class TopK(Codec):
 
     def fits(self, size: int) -> str | None:
         """Return an error message if k exceeds the vector's size, else None."""
-        return too_many(self.k, size)
+        return check_k_fits_length(self.k, size)

@@ -49,7 +49,7 @@ def is_finite(codec: Codec) -> Verdict:
     return Verdict("is_finite", True, "finite for magnitudes from 1e-30 to 1e15")
 
 
-def counts_bytes(codec: Codec) -> Verdict:
+def check_message_sizes(codec: Codec) -> Verdict:
     """Bytes: message sizes are positive integers that do not decrease with the vector's length."""
     sizes = [SIZE, 100, 1000, 10_000]
     found = [codec.nbytes(size) for size in sizes]
@@ -57,7 +57,7 @@ def counts_bytes(codec: Codec) -> Verdict:
     return Verdict("counts_bytes", sound, ", ".join(f"{size}: {one}" for size, one in zip(sizes, found, strict=True)))
 
 
-def passes_whole_vectors(codec: Codec) -> Verdict:
+def check_lossless(codec: Codec) -> Verdict:
     """Whole: if the codec claims to be lossless for a length, the decoded vector is bitwise identical."""
     if not codec.whole(SIZE):
         return not_applicable("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
@@ -114,8 +114,8 @@ def has_its_variance(codec: Codec) -> Verdict:
 CODEC_LAWS = (
     is_keyed,
     is_finite,
-    counts_bytes,
-    passes_whole_vectors,
+    check_message_sizes,
+    check_lossless,
     is_unbiased_where_claimed,
     has_its_variance,
 )

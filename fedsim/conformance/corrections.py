@@ -12,8 +12,8 @@ from fedsim.conformance.play import (
     Verdict,
     build_hook_inputs,
     draw_bernoulli_cohorts,
+    draw_single_client_cohorts,
     not_applicable,
-    one_by_one,
     play,
 )
 from fedsim.core import Rule
@@ -29,7 +29,10 @@ def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
     FedAvg fails it even with full participation: it converges to 2.9142857 instead of 3.
     """
     problem, seen, holds = problem or Problem(), [], True
-    worlds = {"Bernoulli 0.5": draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7), "one random client": one_by_one(ROUNDS, 2, 7)}
+    worlds = {
+        "Bernoulli 0.5": draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7),
+        "one random client": draw_single_client_cohorts(ROUNDS, 2, 7),
+    }
     for name, cohorts in worlds.items():
         last = _simulate_to_end(rule, problem, cohorts)
         with np.errstate(invalid="ignore", over="ignore"):
@@ -39,7 +42,7 @@ def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
     return Verdict("exactness", holds, "; ".join(seen))
 
 
-def exact_where_claimed(rule: Rule) -> Verdict:
+def check_exact_convergence(rule: Rule) -> Verdict:
     """*exactness*: heterogeneous quadratics converge to their optimum, if the correction claims that they do."""
     correction = rule.corrected_by()
     if correction is None or not correction.exact():
@@ -47,7 +50,7 @@ def exact_where_claimed(rule: Rule) -> Verdict:
     return reaches_the_optimum(rule)
 
 
-def off_is_the_rule(rule: Rule) -> Verdict:
+def check_zero_strength(rule: Rule) -> Verdict:
     """*off*: with its strength set to zero, a correction leaves the rule's results bitwise identical."""
     correction = rule.corrected_by()
     if correction is None or correction.off is None:
@@ -68,7 +71,7 @@ def off_is_the_rule(rule: Rule) -> Verdict:
     return Verdict("off", same, f"{correction.off}: 0 moves the model by at most {away:g} in {len(cohorts)} rounds")
 
 
-def memories_wait(rule: Rule) -> Verdict:
+def check_state_while_absent(rule: Rule) -> Verdict:
     """*delay*: a client's stored state is unchanged after 50 rounds of absence, and the model stays finite."""
     correction = rule.corrected_by()
     if correction is None or not correction.memories:
@@ -82,7 +85,7 @@ def memories_wait(rule: Rule) -> Verdict:
     return Verdict("delay", finite and all(len(found) == 1 for found in kept.values()), seen)
 
 
-def rows_are_apart(rule: Rule) -> Verdict:
+def check_clients_independent(rule: Rule) -> Verdict:
     """*rows*: a client's gradient shift, initial model and stored state do not depend on other clients in its batch."""
     problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None or correction.idle:
@@ -122,7 +125,7 @@ def _simulate_to_end(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> 
 def controls_are_means(rule: Rule) -> Verdict:
     """*means*: after every round, the correction's running mean equals the weighted mean of the stored vectors."""
     correction, problem, worst = rule.corrected_by(), Problem(), 0.0
-    cohorts = [*draw_bernoulli_cohorts(60, 2, 0.5, 3), *one_by_one(60, 2, 3)]
+    cohorts = [*draw_bernoulli_cohorts(60, 2, 0.5, 3), *draw_single_client_cohorts(60, 2, 3)]
     weights, reported = problem.population.weights, False
     for now in play(rule, problem, cohorts):
         means = {} if correction is None else correction.memory_means(now.correction)

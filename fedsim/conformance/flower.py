@@ -130,7 +130,7 @@ def check_repeatable(made: Makes) -> Verdict:
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
 
-def keeps_shapes(made: Makes) -> Verdict:
+def check_shapes(made: Makes) -> Verdict:
     """*fixed keys*: the aggregated arrays are finite, and have the names and shapes of the model."""
     for round, record in enumerate(_run_rounds(made), 1):
         if record is None:
@@ -154,7 +154,7 @@ def order_of_replies(made: Makes) -> Verdict:
     return Verdict("order", off < NEAR, f"with the replies reversed, the model differs by {off:.1e}")
 
 
-def writes_to_nothing(made: Makes) -> Verdict:
+def check_no_mutation(made: Makes) -> Verdict:
     """*pure*: the strategy modifies neither the model nor the replies that it receives."""
     with _isolate_global_state():
         strategy, model = made(), _build_array_record(np.zeros(5))
@@ -168,7 +168,7 @@ def writes_to_nothing(made: Makes) -> Verdict:
     return Verdict("pure", same and not changed, seen)
 
 
-def survives_an_empty_round(made: Makes) -> Verdict:
+def check_empty_round(made: Makes) -> Verdict:
     """*empty rounds*: the strategy handles a round without replies, and the model stays finite."""
     end = _get_final_model(_run_rounds(made, empty=2))
     return Verdict(
@@ -178,5 +178,5 @@ def survives_an_empty_round(made: Makes) -> Verdict:
     )
 
 
-FLOWER_LAWS = (check_repeatable, writes_to_nothing, keeps_shapes, order_of_replies, survives_an_empty_round)
+FLOWER_LAWS = (check_repeatable, check_no_mutation, check_shapes, order_of_replies, check_empty_round)
 """The checks for a Flower strategy."""

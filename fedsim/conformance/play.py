@@ -17,7 +17,7 @@ from fedsim.core import ClientHalf, Cohort, Correction, Population, Rule
 from fedsim.core.client_hooks import AHEAD, OWN_MODEL, Before, Given, Order, Trained
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Vector
-from fedsim.plugins.extension_point import given_to
+from fedsim.plugins.extension_point import copy_for_plugin
 
 
 @dataclass(frozen=True)
@@ -189,13 +189,13 @@ def _run_clients(
     halves: list[ClientHalf], problem: Problem, clients: Ids, lane: Before, order: Order
 ) -> dict[str, Vector]:
     """Run the clients' hooks and training. Return their updates, and the vectors (clients, d) to store by name."""
-    given = [half.begin(given_to(half, lane)) for half in halves]
+    given = [half.begin(copy_for_plugin(half, lane)) for half in halves]
     delta = _train(problem, lane.params, clients, given, order.pull, problem.lr * order.rate)
     steps = np.full(len(clients), problem.steps)
     fisher = np.broadcast_to(problem.curvature[clients, None], delta.shape)
     trained = Trained(delta, steps, steps * problem.lr * order.rate, fisher=fisher)
     return {DELTA: delta} | {
-        name: rows for half in halves for name, rows in half.remember(*given_to(half, (lane, trained))).items()
+        name: rows for half in halves for name, rows in half.remember(*copy_for_plugin(half, (lane, trained))).items()
     }
 
 
@@ -218,6 +218,6 @@ def draw_bernoulli_cohorts(rounds: int, clients: int, p: float, seed: int) -> li
     return [np.flatnonzero(row).tolist() for row in drawn]
 
 
-def one_by_one(rounds: int, clients: int, seed: int) -> list[list[int]]:
+def draw_single_client_cohorts(rounds: int, clients: int, seed: int) -> list[list[int]]:
     """Return cohorts of one client each, drawn uniformly."""
     return [[int(client)] for client in np.random.default_rng(seed).integers(clients, size=rounds)]

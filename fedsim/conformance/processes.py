@@ -54,7 +54,7 @@ def order_does_not_matter(build: Builds) -> Verdict:
     return Verdict("order", not differ, seen)
 
 
-def ids_are_clients(build: Builds) -> Verdict:
+def check_client_ids(build: Builds) -> Verdict:
     """*ids*: a cohort is an ascending int64 array of valid client ids, without duplicates."""
     for round in range(1, ROUNDS + 1):
         cohort = build(_build_test_world()).cohort(round)
@@ -64,7 +64,7 @@ def ids_are_clients(build: Builds) -> Verdict:
     return Verdict("ids", holds=True, seen=f"{ROUNDS} rounds of {CLIENTS} clients")
 
 
-def touches_no_generator(build: Builds) -> Verdict:
+def check_global_generators_unused(build: Builds) -> Verdict:
     """*generators*: the process does not draw from the global random generators."""
     before = random.getstate(), np.random.get_state()[1].tolist()  # type: ignore[index]  # noqa: NPY002
     _draw_cohorts(build(_build_test_world()))
@@ -73,7 +73,7 @@ def touches_no_generator(build: Builds) -> Verdict:
     return Verdict("generators", not moved, f"drawn from: {' and '.join(moved) or 'none'}")
 
 
-def answers_are_its_own(build: Builds) -> Verdict:
+def check_cohorts_are_copies(build: Builds) -> Verdict:
     """*schedule*: modifying a returned cohort changes no later result, so all strategies see the same clients."""
     process = build(_build_test_world())
     whole = _draw_cohorts(process)
@@ -86,7 +86,7 @@ def answers_are_its_own(build: Builds) -> Verdict:
     return Verdict("schedule", not differ, f"{differ} of {ROUNDS} rounds differ after the returned array was modified")
 
 
-def frequencies_are_the_probabilities(build: Builds) -> Verdict:
+def check_frequencies(build: Builds) -> Verdict:
     """*probabilities*: observed frequencies match the reported probabilities, by a z-test over fixed seeds."""
     first = build(_build_test_world(1))
     if first.probabilities is None:

@@ -21,7 +21,7 @@ def bits_repeat(rule: Rule) -> Verdict:
     return Verdict("repeatable", holds=True, seen=f"two runs of {len(COHORTS)} rounds are bitwise identical")
 
 
-def writes_to_nothing(rule: Rule) -> Verdict:
+def check_no_mutation(rule: Rule) -> Verdict:
     """*pure*: the rule's methods modify neither their arguments nor the rule itself."""
     begun, options = next(play(rule, Problem(), [])), repr(rule)
     for clients in COHORTS:

@@ -33,7 +33,7 @@ def _pair_states_with_cohorts(rule: Rule) -> list[tuple[Moment, Any]]:
     return [(now, np.array(clients, np.int64)) for now, clients in zip(moments, COHORTS, strict=False)]
 
 
-def adds_up(rule: Rule) -> Verdict:
+def check_sums_across_nodes(rule: Rule) -> Verdict:
     """*adds up*: every requested sum has the same value however the clients are split over nodes."""
     worst, count = 0.0, 0
     for now, clients in _pair_states_with_cohorts(rule):
@@ -69,7 +69,7 @@ def _compute_node_sum(one: Any, clients: Ids, made: dict[str, Vector], now: Mome
     return part
 
 
-def stands_alone(rule: Rule) -> Verdict:
+def check_coefficients_independent(rule: Rule) -> Verdict:
     """*who replies*: a client's coefficient does not depend on which other clients are selected or reply."""
     compared = 0
     for now, clients in _pair_states_with_cohorts(rule):
@@ -106,7 +106,7 @@ def _format_values(values: Vector | None) -> str:
     return "nothing" if values is None else str([float(f"{value:.4g}") for value in values])
 
 
-def moves_by_its_coefficients(rule: Rule) -> Verdict:
+def check_update_is_linear(rule: Rule) -> Verdict:
     """*linear*: the update equals the combination of fresh and stored updates that the rule's coefficients give."""
     if not rule.linear:
         return not_applicable("linear", "not claimed (`linear`)")

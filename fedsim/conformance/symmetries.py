@@ -16,7 +16,7 @@ RENAMED = np.array([3, 0, 4, 1, 2])
 """The old id of each client, by new id."""
 
 
-def names_do_not_matter(rule: Rule) -> Verdict:
+def check_renumbering(rule: Rule) -> Verdict:
     """*names*: renumbering the clients does not change the model."""
     problem = build_five_client_problem()
     assert problem.probabilities is not None
@@ -43,7 +43,7 @@ def place_does_not_matter(rule: Rule) -> Verdict:
     return Verdict("translation", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
-def size_does_not_matter(rule: Rule) -> Verdict:
+def check_scaling(rule: Rule) -> Verdict:
     """*scale*: doubling the clients' updates doubles the server's update."""
     if not rule.linear or rule.corrected_by() is not None:
         why = "checked only for linear rules" if not rule.linear else "checked only for a rule without a correction"

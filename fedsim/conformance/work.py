@@ -64,7 +64,7 @@ def is_seeded(bench: TrainingFixture) -> Verdict:
     return _compare_results("seeded", one, other, "two runs")
 
 
-def ignores_generators(bench: TrainingFixture) -> Verdict:
+def check_global_generators_unused(bench: TrainingFixture) -> Verdict:
     """*generators*: the training neither depends on the global random state nor changes it."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     try:
@@ -100,7 +100,7 @@ def goes_on_from_its_state(bench: TrainingFixture) -> Verdict:
     return _compare_results("resumes", straight, elsewhere, "round 2 on another host")
 
 
-def keeps_what_it_was_given(bench: TrainingFixture) -> Verdict:
+def check_repeatable_from_state(bench: TrainingFixture) -> Verdict:
     """*keeps*: repeating a round with the same client state gives the same result."""
     here = bench.open()
     kept = _collect_states(here(bench.clients, 1, {}))
@@ -109,7 +109,7 @@ def keeps_what_it_was_given(bench: TrainingFixture) -> Verdict:
     return _compare_results("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
 
 
-def ignores_other_clients(bench: TrainingFixture) -> Verdict:
+def check_clients_independent(bench: TrainingFixture) -> Verdict:
     """*company*: a client's result does not depend on which other clients train on the same host."""
     together = bench.open()(bench.clients, 1, {})
     alone = {client: bench.open()((client,), 1, {})[client] for client in bench.clients}

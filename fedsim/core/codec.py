@@ -98,6 +98,6 @@ def count_kept_entries(k: float, size: int) -> int:
     return k if isinstance(k, int) else max(1, floor(k * size + 0.5))  # `round` would round halves to even
 
 
-def too_many(k: float, size: int) -> str | None:
+def check_k_fits_length(k: float, size: int) -> str | None:
     """Return an error message if `k` exceeds the vector's length, and None otherwise."""
     return f"k: must be at most the vector's length, {size}, got {k}" if isinstance(k, int) and k > size else None

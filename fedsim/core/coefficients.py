@@ -56,9 +56,8 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
     width = present + (len(weights) if rule.remembers else 0)
     mean = rule.memory_mean(state)
     if mean is not None:
-        state = replace_array(
-            state, mean, np.concatenate([np.zeros(present), weights])
-        )  # H = sum_i a_i h_i, as coefficients
+        # H = sum_i a_i h_i, as coefficients
+        state = replace_array(state, mean, np.concatenate([np.zeros(present), weights]))
     sums = {name: _sum_unit_vectors(asked, cohort, width) for name, asked in rule.ask(state, cohort).items()}
     _, update = rule.step(state, cohort, sums)
     found = np.zeros(width) if update is None else update

@@ -48,7 +48,7 @@ class FlowerProject:
         return {path.relative_to(self.folder).as_posix(): path for path in sorted(found)}
 
 
-def rate_among(options: Mapping[str, Any]) -> str | None:
+def find_learning_rate_option(options: Mapping[str, Any]) -> str | None:
     """Return the name of the app's learning rate option, or None."""
     return next((name for name in RATES if isinstance(options.get(name), int | float)), None)
 

@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core.client_work import AnyWork, OwnWork, catalogue
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.core.flower_project import Value, rate_among, read_project
+from fedsim.core.flower_project import Value, find_learning_rate_option, read_project
 from fedsim.core.schedule import AnySchedule
 
 Counts = npt.NDArray[np.int64]
@@ -187,7 +187,7 @@ class LocalWork:
         for key in self.run_config:
             if key not in project.options:
                 yield f"run_config.{key}", f"the app has no such option; it has {', '.join(project.options) or 'none'}"
-        rate = rate_among({**project.options, **self.run_config})
+        rate = find_learning_rate_option({**project.options, **self.run_config})
         own = "train_config.lr" if "lr" in self.train_config else rate and f"run_config.{rate}"
         for f in fields(self) if own else ():
             if f.name in ("lr", "lr_decay", "schedule") and getattr(self, f.name) != f.default:

@@ -49,7 +49,7 @@ def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
     if isinstance(value, Constant):
         return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
-        return ((_saved_as(f), getattr(value, f.name)) for f in fields(value))
+        return ((_get_saved_name(f), getattr(value, f.name)) for f in fields(value))
     if isinstance(value, Mapping):
         return ((str(key), value[key]) for key in sorted(value, key=str))
     if isinstance(value, tuple | list):
@@ -57,7 +57,7 @@ def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
     return None
 
 
-def _saved_as(field: Field[Any]) -> str:
+def _get_saved_name(field: Field[Any]) -> str:
     name: str = field.metadata.get(SAVED_AS, field.name)
     return name
 
@@ -184,9 +184,9 @@ def _restore_value(
         # Release 0.2 stored a module before the class name. It is ignored.
         whole: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
         found = {
-            f.name: child(getattr(template, f.name, None), parts[_saved_as(f)], _saved_as(f))
+            f.name: child(getattr(template, f.name, None), parts[_get_saved_name(f)], _get_saved_name(f))
             for f in fields(whole)
-            if _saved_as(f) in parts or not _has_default(f)
+            if _get_saved_name(f) in parts or not _has_default(f)
         }
         return replace(template, **found) if template is whole else whole(**found)
     if kind == "mapping":
@@ -216,8 +216,8 @@ def _find_dataclass(preferred: tuple[str, ...], name: str, stored: frozenset[str
     def fits(found: Any) -> bool:
         if not (isinstance(found, type) and is_dataclass(found)):
             return False
-        required = {_saved_as(f) for f in fields(found) if not _has_default(f)}
-        return required <= stored <= {_saved_as(f) for f in fields(found)}
+        required = {_get_saved_name(f) for f in fields(found) if not _has_default(f)}
+        return required <= stored <= {_get_saved_name(f) for f in fields(found)}
 
     loaded = [*sys.modules][::-1]  # Newest first, since an edited plugin is loaded again under another name.
     own = [module for module in loaded if module.startswith("fedsim.")]

@@ -591,7 +591,7 @@ class SumPlan:
         return rule, correction
 
     @property
-    def everywhere(self) -> bool:
+    def needs_all_nodes(self) -> bool:
         """Whether nodes without participants must also reply, because a sum covers all stored updates."""
         return any(one.over == "all memories" for one in self.sent.values())
 
@@ -630,7 +630,7 @@ def plan_sums(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: 
     return SumPlan(sent, source, (COHORT, 1.0))
 
 
-def by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[tuple[int, _Ids]]:
+def group_by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[tuple[int, _Ids]]:
     """Return (node, positions of its clients), both ascending, for the nodes that have clients or for all nodes."""
     home = clients % num_nodes
     order = home.argsort(kind="stable")  # A stable sort keeps the ids of each node ascending.

@@ -21,10 +21,10 @@ from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, partition_arrays
-from fedsim.data.reading.conversion import announce_rows
+from fedsim.data.reading.conversion import warn_if_rows_are_large
 from fedsim.data.reading.frames import ColumnNames
 from fedsim.data.reading.normalise import Normalise, normalize_data
-from fedsim.plugins.dataset_cache import counted_together
+from fedsim.plugins.dataset_cache import summing_loaded_sizes
 from fedsim.plugins.errors import InvalidPluginError
 
 
@@ -117,7 +117,7 @@ class Hub:
                 partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed
             )
             return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
-        with counted_together():
+        with summing_loaded_sizes():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
                 arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})
@@ -142,7 +142,7 @@ def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> A
 def _load_columns(table: Any, columns: dict[str, str]) -> dict[str, Array]:
     """Load some columns of a split. `columns` maps the name of each array to its column."""
     arrays, table = {}, table.with_format("numpy")
-    announce_rows(table.select_columns(list(dict.fromkeys(columns.values()))))
+    warn_if_rows_are_large(table.select_columns(list(dict.fromkeys(columns.values()))))
     for key, column in columns.items():
         arrays[key] = np.asarray(table[column][:])
         if _is_image(table, column) and arrays[key].ndim == 4:

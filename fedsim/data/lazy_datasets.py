@@ -13,13 +13,13 @@ import numpy as np
 
 from fedsim.core import FedsimError
 from fedsim.data.lazy import Array, ExampleError, row_numbers
-from fedsim.data.reading.conversion import GivenArrays, checked_columns, convert_dataset, feature_columns, split_item
+from fedsim.data.reading.conversion import GivenArrays, convert_dataset, feature_columns, resolve_columns, split_item
 from fedsim.data.reading.frames import CLIENT, ColumnNames
 from fedsim.plugins.content_hash import as_array, is_hub, is_items
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import Source
-from fedsim.plugins.randomness import borrowed_generators, no_unseeded, seed_generators
-from fedsim.plugins.reference import Sources, of_object
+from fedsim.plugins.randomness import borrowed_generators, rejecting_unseeded_generators, seed_generators
+from fedsim.plugins.reference import Sources, resolve_object
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class DatasetReader:
         # A host needs the source files of the user's classes before it can unpickle the datasets.
         code = Sources(self.code)
         for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _walk_datasets(dataset)):
-            code.update(of_object(kind).collect_sources() if kind is not HubRows else {})
+            code.update(resolve_object(kind).collect_sources() if kind is not HubRows else {})
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add(self, dataset: Any, targets: Array) -> dict[str, Array]:
@@ -93,7 +93,7 @@ class DatasetReader:
         if not self.uses_global_generators:
             yield
             return
-        with borrowed_generators(), no_unseeded():
+        with borrowed_generators(), rejecting_unseeded_generators():
             yield
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
@@ -171,11 +171,11 @@ def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, owner: str
         client = None
     # A transform may create the feature columns, so they are looked up in a row.
     columns = replace(
-        checked_columns(replace(columns, features=None, client=client), table.column_names, "a dataset"),
+        resolve_columns(replace(columns, features=None, client=client), table.column_names, "a dataset"),
         features=columns.features,
     )
     if table.format["type"] != "custom":
-        checked_columns(columns, table.column_names, "a dataset")
+        resolve_columns(columns, table.column_names, "a dataset")
     rows = HubRows(table, columns)
     if reader.datasets and isinstance(first := reader.datasets[0], HubRows):
         if set(rows.names) != set(first.names):

@@ -20,18 +20,18 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import (
     Array,
     Layout,
-    array_problems,
     channels_first,
     channels_last,
-    layout_problems,
-    not_finite,
+    check_arrays,
+    check_image_layout,
+    describe_nonfinite_value,
     partition_arrays,
     scale_problems,
 )
-from fedsim.data.reading.contents import first_broken, like_bytes
+from fedsim.data.reading.contents import find_first_nonfinite, looks_like_pixels
 from fedsim.data.reading.headers import UNREADABLE, read_array_headers
 from fedsim.data.reading.normalise import Normalise, normalize_data
-from fedsim.data.reading.targets import drop_masked_labels, no_target
+from fedsim.data.reading.targets import describe_invalid_target, drop_masked_labels
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,10 +78,10 @@ class Npz:
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the file is missing or damaged, and for each invalid array."""
-        wrong = list(self._header_problems(folder))
+        wrong = list(self._check_headers(folder))
         yield from wrong or _find_nonfinite_arrays(place_of(self.path, folder))
 
-    def _header_problems(self, folder: str) -> Iterator[tuple[str, str]]:
+    def _check_headers(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield the problems that the headers of the arrays show."""
         path = place_of(self.path, folder)
         if not path.is_file():
@@ -90,18 +90,18 @@ class Npz:
         elif not is_zipfile(path):
             yield "path", f"{path} is not an .npz file (numpy.savez writes one), or it is truncated"
         else:
-            yield from self._array_problems(path)
+            yield from self._check_arrays(path)
 
-    def _array_problems(self, path: Path) -> Iterator[tuple[str, str]]:
+    def _check_arrays(self, path: Path) -> Iterator[tuple[str, str]]:
         try:
             found = read_array_headers(path)
         except UNREADABLE as error:
             yield "path", f"{path} cannot be read: {error}"
             return
-        yield from array_problems(found, str(path), self._column, found)
+        yield from check_arrays(found, str(path), self._column, found)
         if self.layout is not None:
             for name in ("x", "x_test"):
-                for text in layout_problems(found[name], name) if name in found else ():
+                for text in check_image_layout(found[name], name) if name in found else ():
                     yield "layout", text
         yield from scale_problems(found, str(path)) if self.divide_by is None else ()
 
@@ -123,11 +123,11 @@ class Npz:
 
     def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for unscaled pixels in a type other than uint8. With `tokens`, int64 is not checked."""
-        if self.divide_by is not None or self.normalise is not None or any(self._header_problems(folder)):
+        if self.divide_by is not None or self.normalise is not None or any(self._check_headers(folder)):
             return
         path = place_of(self.path, folder)
         for name, held in read_array_headers(path).items():
-            if name in ("x", "x_test") and not (tokens and held.dtype == np.int64) and like_bytes(path, name):
+            if name in ("x", "x_test") and not (tokens and held.dtype == np.int64) and looks_like_pixels(path, name):
                 text = f"{path}: {name} holds whole numbers from 0 to 255 ({held.dtype}), as images do: write"
                 yield (
                     "divide_by",
@@ -141,7 +141,7 @@ class Npz:
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the file and partition its examples."""
-        for key, message in self._header_problems(folder):
+        for key, message in self._check_headers(folder):
             raise ScenarioError(f"data.{key}: {message}")
         path = place_of(self.path, folder)
         column = [] if self._column is None else [self._column]
@@ -163,9 +163,13 @@ class Npz:
 def _find_nonfinite_arrays(path: Path) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for each array with a value that is not a finite float32."""
     for name in read_array_headers(path):
-        found = first_broken(path, name) if name in ("x", "y", "x_test", "y_test") else None
+        found = find_first_nonfinite(path, name) if name in ("x", "y", "x_test", "y_test") else None
         if found is not None:
-            text = no_target(name, *found) if name.startswith("y") else not_finite(name, found[0])
+            text = (
+                describe_invalid_target(name, *found)
+                if name.startswith("y")
+                else describe_nonfinite_value(name, found[0])
+            )
             yield "path", f"{path}: {text}"
 
 

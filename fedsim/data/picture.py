@@ -34,7 +34,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     order = _sort_clients(summary)
     bars = min(len(order), _MOST_BARS)
     edges = np.linspace(0, len(order), bars + 1).round().astype(np.int64)
-    shares = np.add.reduceat(summary.shares[order], edges[:-1]) / np.diff(edges)[:, None]
+    shares = np.add.reduceat(summary.label_shares[order], edges[:-1]) / np.diff(edges)[:, None]
     sizes = summary.num_examples[summary.looked_at][order]
 
     figure = Figure(figsize=(10, 5.6), dpi=160, facecolor="white")
@@ -59,7 +59,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     colours = _choose_colors(shares.shape[1])
     _draw_sizes(above, sizes, edges)
     _draw_shares(below, shares, edges, colours)
-    _draw_shares(whole, summary.overall[None], np.array([0, 1]), colours)
+    _draw_shares(whole, summary.overall_label_shares[None], np.array([0, 1]), colours)
     for axes in (above, below, whole):
         _style_axes(axes)
     below.set_ylabel("share of each label", color=_INK)
@@ -67,7 +67,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     _name_clients(below, summary.looked_at[order])
     whole.set_yticks([])
     whole.set_xticks([0.5], ["all"])
-    _draw_legend(whole, summary.overall, colours)
+    _draw_legend(whole, summary.overall_label_shares, colours)
     figure.align_ylabels((above, below))
     file = io.BytesIO()
     figure.savefig(file, format="png", metadata={"Software": None})
@@ -76,7 +76,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
 
 def _sort_clients(summary: DataSummary) -> npt.NDArray[np.int64]:
     """Sort the clients by their most frequent label, and then by descending share of that label."""
-    shares = summary.shares
+    shares = summary.label_shares
     return np.lexsort((-shares.max(axis=1), shares.argmax(axis=1)))
 
 

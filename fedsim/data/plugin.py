@@ -39,7 +39,7 @@ from fedsim.plugins.extension_point import (
     PluginConfig,
     build_mismatch_error,
     build_plugin_config,
-    options_of,
+    read_plugin_options,
     takes_any_keyword,
 )
 from fedsim.plugins.reference import PluginRef
@@ -133,7 +133,7 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
         examples = replace(examples, arrays=channels_first(examples.arrays, _get_setting(config, "layout")))
         return normalize_data(_partition_examples(config, source, examples, seed), config.normalise)
     except InvalidPluginError as error:
-        place = "" if plugin_ref.place == str(plugin_ref.text) else f"{plugin_ref.place}: "
+        place = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
         raise ScenarioError(f"data.dataset: {plugin_ref.text}: {place}{error}") from error
     except ScenarioError as error:
         if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
@@ -169,7 +169,7 @@ def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) 
     return seeded
 
 
-def _own_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
+def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
     """Remove and return the mask `test` of the clients' own test rows, or None if there is none.
 
     If `arrays` has no global test set, the marked rows are added as that set.
@@ -194,7 +194,7 @@ def _own_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> A
 def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, found: ClientData) -> ClientData:
     if config.clients not in (None, found.num_clients):
         text = f"returns data for {found.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
-        raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.place}: {text}")
+        raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
     for one in fields(CustomData):
         used = one.name in ("dataset", "normalise", *GIVEN, *_get_option_names(config))
         if not used and not is_accepted() and getattr(config, one.name) != one.default:
@@ -216,7 +216,7 @@ def _get_option_names(config: CustomData) -> set[str]:
 def _describe_source(plugin_ref: PluginRef) -> str:
     """Return the name of the dataset in messages: its reference and the line that defines it."""
     text = str(plugin_ref.text)
-    return text if plugin_ref.place == text else f"{text} ({plugin_ref.place})"
+    return text if plugin_ref.location == text else f"{text} ({plugin_ref.location})"
 
 
 def _get_setting(config: CustomData, key: str) -> Any:
@@ -238,7 +238,7 @@ def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed:
     if "test" in arrays and not isinstance(partition, Natural) and not is_accepted():
         text = "`test` marks the clients' own test rows, but there is no `client` array with client IDs"
         raise ScenarioError(f"data.dataset: {source}: {text}; a global test set is x_test and y_test")
-    marks = _own_test_mask(config, source, arrays)
+    marks = _pop_client_test_mask(config, source, arrays)
     pooled = partition_arrays(
         arrays,
         source,
@@ -269,7 +269,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     target = plugin_ref.target
     whole = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not whole:
-        options, named = options_of(extension_point, plugin_ref, without=GIVEN)
+        options, named = read_plugin_options(extension_point, plugin_ref, without=GIVEN)
         # `**kwargs` receives `lazy` too, as it did before the section had this key.
         options = tuple(replace(one, loose=False) if one.name == "lazy" else one for one in options)
         # A Dataset is read item by item, so fedsim does not call its `load` method.

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from fedsim.core import ClientData, Examples, ScenarioError, rng
 from fedsim.plugins.content_hash import as_array
 from fedsim.plugins.errors import format_error
-from fedsim.plugins.randomness import UnseededError, generator_states, no_unseeded, seeded_from_key
+from fedsim.plugins.randomness import UnseededError, generator_states, rejecting_unseeded_generators, seeded_from_key
 from fedsim.plugins.reference import attach_sources
 
 Integers = npt.NDArray[np.int64]
@@ -97,7 +97,7 @@ class SeededRows:
         clients = clients[counts[clients] > 0]
         positions = np.zeros((len(clients), 1), np.int64)
         try:
-            with no_unseeded():
+            with rejecting_unseeded_generators():
                 # The first call may import torch, whose generator cannot be seeded before that.
                 _, one, other = (_convert_to_bytes(self._gather(clients, positions)[0]) for _ in range(3))
         except UnseededError as error:

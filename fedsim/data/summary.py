@@ -33,13 +33,13 @@ class DataSummary:
     labels: Ints
 
     @property
-    def shares(self) -> Floats:
+    def label_shares(self) -> Floats:
         """Each client's label distribution, (M, C)."""
         shares: Floats = self.labels / np.maximum(self.labels.sum(axis=1, keepdims=True), 1)
         return shares
 
     @property
-    def overall(self) -> Floats:
+    def overall_label_shares(self) -> Floats:
         """The label distribution over all examples of the M clients, (C,)."""
         overall: Floats = self.labels.sum(axis=0) / max(int(self.labels.sum()), 1)
         return overall
@@ -57,7 +57,7 @@ class DataSummary:
         >>> DataSummary(np.array([4, 3]), np.arange(2), np.array([[2, 2], [3, 0]])).entropy.tolist()
         [1.0, 0.0]
         """
-        shares = self.shares
+        shares = self.label_shares
         logs = np.log2(shares, out=np.zeros_like(shares), where=shares > 0)
         entropy: Floats = np.abs((shares * logs).sum(axis=1))  # Negating would give -0.0 for a single label.
         return entropy
@@ -69,7 +69,7 @@ class DataSummary:
         >>> DataSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).distance.tolist()
         [0.5, 0.5]
         """
-        distance: Floats = 0.5 * np.abs(self.shares - self.overall).sum(axis=1)
+        distance: Floats = 0.5 * np.abs(self.label_shares - self.overall_label_shares).sum(axis=1)
         return distance
 
 

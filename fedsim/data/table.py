@@ -37,7 +37,7 @@ from fedsim.data.reading.table_columns import (
 from fedsim.data.reading.table_encoding import EncodedTable, encode
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_texts import attach_texts
-from fedsim.data.reading.targets import target_warnings
+from fedsim.data.reading.targets import find_target_warnings
 from fedsim.tabular.cells import Dialect
 from fedsim.tabular.decoding import is_text_encoding
 from fedsim.tabular.errors import ReadError
@@ -203,7 +203,9 @@ class Table:
                     text = f"the {count:,} whole numbers in the column {label.name!r} are treated as classes"
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
             if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
-                yield from (("label", text) for text in target_warnings(self._split_rows(table, seed, folder, answers)))
+                yield from (
+                    ("label", text) for text in find_target_warnings(self._split_rows(table, seed, folder, answers))
+                )
 
     def used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
         """Return the names of the feature columns, and the reason for each column that is not used."""

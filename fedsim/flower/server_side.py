@@ -228,11 +228,11 @@ class ServerSide(RuleStrategy):
             log(WARNING, "%d nodes are connected, but num_clients is %d; the others are ignored", len(there), count)
         for node in there:
             if node not in self._numbers and len(self._numbers) < count:
-                self._numbers[node] = _number_of(grid, node, self._numbers, count)
+                self._numbers[node] = _get_client_number(grid, node, self._numbers, count)
         self._present = {self._numbers[node] for node in there if node in self._numbers}
 
 
-def _number_of(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
+def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
     """Return a node's client number: its index on fedsim's own grids, and otherwise the lowest unused number."""
     if isinstance(grid, FixedGrid):
         return node - FIRST_NODE_ID

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError, World, rng
-from fedsim.core.config.inputs import files_of, hash_input
+from fedsim.core.config.inputs import hash_input, iterate_input_files
 from fedsim.core.contracts import Ids
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ class Topology(ABC):
         """
         number = round if self.changes else 0
         # Hash the input files here only if the caller has not done so.
-        held = world.content or "".join(hash_input(file).sha256 for file in files_of(self, world.folder))
+        held = world.content or "".join(hash_input(file).sha256 for file in iterate_input_files(self, world.folder))
         return _draw_graph(self, world.seed, world.num_clients, world.folder, held, number, allow_disconnected)
 
 

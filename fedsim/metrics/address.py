@@ -47,12 +47,12 @@ def _resolve_file(path: str | Path, start: str) -> str:
     return str(check_path(place_of(path, start).absolute(), "metrics.store"))
 
 
-def file_of(url: URL) -> Path | None:
+def get_sqlite_file(url: URL) -> Path | None:
     """Return the file of an SQLite store, or None for a database server."""
     return Path(str(url.database)) if url.get_backend_name() == "sqlite" else None
 
 
 def hide_password(url: URL) -> str:
     """Return the address for display, without the password."""
-    file = file_of(url)
+    file = get_sqlite_file(url)
     return url.render_as_string(hide_password=True).replace("+psycopg", "") if file is None else str(file)

@@ -13,7 +13,12 @@ from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    build_mismatch_error,
+    build_plugin_config,
+    read_plugin_options,
+)
 from fedsim.plugins.reference import PluginRef
 
 if TYPE_CHECKING:
@@ -39,7 +44,7 @@ def _plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> ty
         callable(getattr(target, "open", None)) or callable(getattr(target, "write", None))
     ):
         raise build_mismatch_error(extension_point, plugin_ref)
-    options, named = options_of(extension_point, plugin_ref, without=("run_folder",))
+    options, named = read_plugin_options(extension_point, plugin_ref, without=("run_folder",))
 
     def opened(self: Any, run_folder: Path) -> Any:
         from fedsim.metrics.sinks.base import wrap_as_sink

@@ -62,22 +62,22 @@ def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = N
     `given` is the scenario's `metrics.store`. If it is None, the store is `fedsim.db` in `home` or next to the run
     folder.
     """
-    from fedsim.metrics.address import file_of, parse
+    from fedsim.metrics.address import get_sqlite_file, parse
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
-    file = file_of(parse(given, StartFolders.of(run_folder).working))
+    file = get_sqlite_file(parse(given, StartFolders.of(run_folder).working))
     return given if file is None else str(resolve_output_path(str(file), run_folder))
 
 
 def store_of(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the current address of the store named in a run's summary, or None if the store no longer exists."""
-    from fedsim.metrics.address import file_of, parse
+    from fedsim.metrics.address import get_sqlite_file, parse
 
     noted = summary.get("store")
     if not isinstance(noted, str) or not noted:
         return None
-    file = file_of(parse(noted))
+    file = get_sqlite_file(parse(noted))
     if file is None:
         return noted
     place = locate_moved_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)

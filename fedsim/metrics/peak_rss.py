@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fedsim.system.portable import has_children, peak_of, read_parent_pids
+from fedsim.system.portable import has_children, read_parent_pids, read_peak_memory
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:
@@ -13,7 +13,7 @@ def peak_rss_bytes(pid: int | None = None) -> int:
     Shared pages (Ray's object store, libraries) are counted once per process. Processes that have exited are not
     counted, so call this before the hosts shut down.
     """
-    return sum(map(peak_of, list_process_tree(os.getpid() if pid is None else pid)))
+    return sum(map(read_peak_memory, list_process_tree(os.getpid() if pid is None else pid)))
 
 
 def list_process_tree(root: int) -> set[int]:

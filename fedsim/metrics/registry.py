@@ -69,19 +69,22 @@ def find_metric(name: str) -> Metric:
     >>> find_metric("probe_variance.fedvarp").unit
     'norm^2'
     """
-    metric = metric_of(name)
+    metric = get_metric_definition(name)
     assert metric is not None, f"{name}: not a registered metric"
     assert metric.tagged == (metric.name != name), f"{name}: tagged metrics need a tag, and others must not have one"
     return metric
 
 
-def metric_of(name: str) -> Metric | None:
+def get_metric_definition(name: str) -> Metric | None:
     """Return the definition of a reported metric name, or None if the name is unknown.
 
     Names derived from a task metric, such as `test_top_7`, are looked up in the most recently loaded task.
 
-    >>> metric_of("test_top_7").name, metric_of("test_top_0"), metric_of("probe_variance.fedvarp").tagged
-    ('test_top_7', None, True)
+    >>> get_metric_definition("test_top_7").name
+    'test_top_7'
+    >>> get_metric_definition("test_top_0")
+    >>> get_metric_definition("probe_variance.fedvarp").tagged
+    True
     """
     base = name.split(".", 1)[0]
     parts = _TASK_METRIC_NAME.fullmatch(base)
@@ -98,7 +101,7 @@ def get_metric_or_placeholder(name: str) -> Metric:
     >>> get_metric_or_placeholder("test_hits").better, get_metric_or_placeholder("test_hits").words
     (None, 'test hits')
     """
-    return metric_of(name) or Metric(name.split(".", 1)[0], "1", "a custom metric of the run", signed=True)
+    return get_metric_definition(name) or Metric(name.split(".", 1)[0], "1", "a custom metric of the run", signed=True)
 
 
 def check_metric_name(name: str, *others: str) -> str | None:
@@ -107,7 +110,7 @@ def check_metric_name(name: str, *others: str) -> str | None:
     >>> check_metric_name("test_acuracy")
     "'test_acuracy' is not a metric; did you mean 'test_accuracy'?"
     """
-    if metric_of(name) is not None:
+    if get_metric_definition(name) is not None:
         return None
     return f"{name!r} is not a metric{did_you_mean(name, (*METRICS, *(f'test_{own}' for own in brought), *others))}"
 
@@ -118,7 +121,7 @@ def check_rankable(name: str) -> str | None:
     >>> check_rankable("params_norm")
     'params_norm cannot be used to rank runs, because neither higher nor lower is better; choose another metric'
     """
-    metric = metric_of(name)
+    metric = get_metric_definition(name)
     if metric is None or metric.better is not None:
         return check_metric_name(name)
     if metric.name not in METRICS:
@@ -227,10 +230,10 @@ def columns(names: Iterable[str]) -> tuple[str, ...]:
     ('round', 'cohort_size', 'test_loss')
     """
     wanted = {metric.name for metric in map(find_metric, names) if metric.column} | {"round"}
-    return _in_order(wanted)
+    return _sort_metric_names(wanted)
 
 
-def _in_order(names: Set[str]) -> tuple[str, ...]:
+def _sort_metric_names(names: Set[str]) -> tuple[str, ...]:
     """Sort names in registry order, followed by the task's own metrics in alphabetical order."""
     return (*(name for name in METRICS if name in names), *sorted(names - METRICS.keys()))
 
@@ -254,7 +257,9 @@ def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...
     """
     held = set(facts)
     there = {name for name, metric in METRICS.items() if held.issuperset(metric.when) and not metric.tagged}
-    return _in_order(there | {name for name in told if (metric := metric_of(name)) is not None and not metric.tagged})
+    return _sort_metric_names(
+        there | {name for name in told if (metric := get_metric_definition(name)) is not None and not metric.tagged}
+    )
 
 
 def describe_direction(name: str) -> str:

@@ -63,7 +63,7 @@ class Spool:
         self._delivered = 0  # Bytes already in the store. A new process starts at 0, which only repeats events.
 
     @property
-    def waiting(self) -> bool:
+    def has_undelivered_events(self) -> bool:
         """Whether there are undelivered events."""
         return self._file is not None or self.path.exists()
 
@@ -98,7 +98,7 @@ class Spool:
         count = 0
         while True:
             with self._mutex:
-                if not self.waiting:
+                if not self.has_undelivered_events:
                     return count
                 lines, end = self._read_next_lines()
                 if not lines:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge, MinLen
 
 from fedsim.models.config import Network, Width
-from fedsim.models.images import image_shape
+from fedsim.models.images import require_image_shape
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -53,7 +53,7 @@ class Cnn(Network):
         from fedsim.models.modules.pooling import pool_and_relu
 
         channels, side, dense = self.channels, self.kernel, self.dense
-        first, height, width = image_shape(self.name, input_shape, self.smallest_side)
+        first, height, width = require_image_shape(self.name, input_shape, self.smallest_side)
         features = channels[-1] * (height >> len(channels)) * (width >> len(channels))
 
         class CnnModule(nn.Module):

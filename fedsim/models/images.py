@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedsim.core import ScenarioError
 
 
-def image_shape(model: str, input_shape: tuple[int, ...], smallest: int) -> tuple[int, int, int]:
+def require_image_shape(model: str, input_shape: tuple[int, ...], smallest: int) -> tuple[int, int, int]:
     """Return (channels, height, width), after checking that both sides are at least `smallest`.
 
     Raises

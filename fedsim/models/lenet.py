@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core.config.plain import LATER
 from fedsim.models.config import Network
-from fedsim.models.images import image_shape
+from fedsim.models.images import require_image_shape
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -39,7 +39,7 @@ class LeNet(Network):
 
         from fedsim.models.modules.pooling import pool_and_relu
 
-        channels, height, width = image_shape(self.name, input_shape, self.smallest_side)
+        channels, height, width = require_image_shape(self.name, input_shape, self.smallest_side)
         padding = 2 if self.padded else 0
         # With padding, a side of 28 becomes 14, 10 and then 5.
         rows, columns = (((side + 2 * padding - 4) // 2 - 4) // 2 for side in (height, width))

@@ -18,7 +18,7 @@ from fedsim.plugins.extension_point import (
     PluginConfig,
     build_mismatch_error,
     build_plugin_config,
-    options_of,
+    read_plugin_options,
     takes_any_keyword,
 )
 from fedsim.plugins.reference import PluginRef
@@ -48,7 +48,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     if not callable(plugin_ref.target):
         raise build_mismatch_error(extension_point, plugin_ref)
     ready = _is_module(plugin_ref.target)
-    options, named = ((), frozenset[str]()) if ready else options_of(extension_point, plugin_ref, without=SHAPES)
+    options, named = (
+        ((), frozenset[str]()) if ready else read_plugin_options(extension_point, plugin_ref, without=SHAPES)
+    )
 
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
@@ -68,7 +70,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             built = plugin_ref.target(**{name: shapes[name] for name in named}, **_get_options(self))
         if not isinstance(built, nn.Module):
             raise PluginError(
-                f"{plugin_ref.text}: {plugin_ref.place}: must return a torch.nn.Module, got {type(built).__name__}"
+                f"{plugin_ref.text}: {plugin_ref.location}: must return a torch.nn.Module, got {type(built).__name__}"
             )
         return built
 

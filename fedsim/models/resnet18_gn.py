@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.models.config import Network
-from fedsim.models.images import image_shape
+from fedsim.models.images import require_image_shape
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -43,7 +43,7 @@ class ResNet18(Network):
         from torch import nn
 
         groups = self.groups
-        channels, _, _ = image_shape(self.name, input_shape, self.smallest_side)
+        channels, _, _ = require_image_shape(self.name, input_shape, self.smallest_side)
 
         class Block(nn.Module):
             # Two 3x3 convolutions and a shortcut: (B, inside, H, W) -> (B, outside, H/stride, W/stride).

@@ -48,7 +48,7 @@ class AdaptiveRates:
         if isinstance(self._pace, AuthorsPace):
             count, device = len(gradients[0]), gradients[0].device
             return torch.ones(count, dtype=torch.float64, device=device) if self._rates is None else self._rates[:count]
-        flat = torch.cat([in_rows(gradient).double() for gradient in gradients], dim=1)
+        flat = torch.cat([flatten_to_rows(gradient).double() for gradient in gradients], dim=1)
         if self._rates is None or self._before is None:
             self._rates = torch.full((len(flat),), self._first, dtype=torch.float64, device=flat.device)
         else:
@@ -68,7 +68,7 @@ class AdaptiveRates:
 
         if not isinstance(self._pace, AuthorsPace):
             return
-        step = torch.cat([in_rows(new - old).double() for old, new in zip(before, weights, strict=True)], dim=1)
+        step = torch.cat([flatten_to_rows(new - old).double() for old, new in zip(before, weights, strict=True)], dim=1)
         if self._rates is None or self._before is None or self._last is None:
             # As in the authors' code, the first step changes nothing, and the server's update takes its place.
             self._last = torch.as_tensor(self._pace.last, dtype=torch.float64, device=step.device)
@@ -79,7 +79,7 @@ class AdaptiveRates:
         self._rates, self._before = rates.clamp(1.0 / self._pace.bound, self._pace.bound), step
 
 
-def in_rows(stacked: Tensor) -> Tensor:
+def flatten_to_rows(stacked: Tensor) -> Tensor:
     """Flatten the tensors of A clients from (A, *shape) to (A, n). The shape may be empty."""
     return stacked.flatten(1) if stacked.ndim > 1 else stacked.unsqueeze(1)
 

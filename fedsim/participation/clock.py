@@ -50,11 +50,11 @@ class VirtualClock:
     size: int | None = None
 
     @property
-    def selects(self) -> bool:
+    def can_drop_clients(self) -> bool:
         """Whether a selected client can be dropped. If so, the process's p_i are not the run's actual probabilities."""
         return self.deadline_s is not None or self.invite > 1
 
-    def completion_s(
+    def compute_completion_seconds(
         self,
         round: int,
         clients: Ids,
@@ -103,7 +103,7 @@ class VirtualClock:
         `silent` masks the invited clients whose reply never arrives. They are returned in `kept`, so that the engine
         counts their faults.
         """
-        needed = self.completion_s(round, invited, steps, bytes_down, bytes_up)
+        needed = self.compute_completion_seconds(round, invited, steps, bytes_down, bytes_up)
         in_time = needed <= (np.inf if self.deadline_s is None else self.deadline_s)
         order = np.lexsort((invited, needed))
         gone = np.zeros(len(invited), bool) if silent is None else silent & in_time

@@ -124,7 +124,7 @@ def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[t
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 
-def part_of(world: World, place: int, first: int = 0, size: int | None = None) -> World:
+def build_part_world(world: World, place: int, first: int = 0, size: int | None = None) -> World:
     """Return the `World` for one part of a composite process: its own seed, and `size` clients from `first` on.
 
     The seed is a hash of the parent's seed and the part's position, so that the parts are independent.

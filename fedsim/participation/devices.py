@@ -20,7 +20,7 @@ from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.select import Select
-from fedsim.participation.speeds import Speeds, resolve_speeds, speed_problems
+from fedsim.participation.speeds import Speeds, check_speeds, resolve_speeds
 from fedsim.participation.table import read_table, unknown_clients
 from fedsim.tabular.numbers import DecimalMark
 
@@ -65,7 +65,7 @@ class Devices(TracksExplicitKeys):
 
     def clock(self, world: World) -> VirtualClock:
         """Return the virtual clock. Raise ScenarioError if the speeds do not fit the number of clients."""
-        found = [*self.problems(), *self._length_problems(world)]
+        found = [*self.problems(), *self._check_lengths(world)]
         if found:
             raise ScenarioError("\n".join(f"devices.{key}: {message}" for key, message in found))
         speeds = (
@@ -84,15 +84,15 @@ class Devices(TracksExplicitKeys):
         if len(given) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
             given = set()
         for name in _SPEEDS:
-            yield from ((f"{name}.{key}".rstrip("."), message) for key, message in speed_problems(getattr(self, name)))
+            yield from ((f"{name}.{key}".rstrip("."), message) for key, message in check_speeds(getattr(self, name)))
             if self.file is not None and (name in given or getattr(self, name) != getattr(Devices, name)):
                 yield name, "cannot be combined with `file`, which already gives this speed; remove one of them"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for lists of the wrong length and for each problem in the file."""
-        yield from self._length_problems(world)
+        yield from self._check_lengths(world)
         pickled = self.file is not None and fedscale.is_pickled(place_of(self.file, world.folder))
-        batch = self._batch_problem(pickled)
+        batch = self._check_batch_size(pickled)
         if batch is not None:
             yield "batch_size", batch
         elif self.file is not None:
@@ -101,13 +101,13 @@ class Devices(TracksExplicitKeys):
             except ScenarioError as error:
                 yield from (("file", line) for line in str(error).splitlines())
 
-    def _batch_problem(self, pickled: bool) -> str | None:
+    def _check_batch_size(self, pickled: bool) -> str | None:
         """Return a message if `batch_size` is missing or has no effect."""
         if pickled and self.batch_size is None:
             return "is required, because FedScale's file gives milliseconds per example"
         return "is for FedScale's device file only" if self.batch_size is not None and not pickled else None
 
-    def _length_problems(self, world: World) -> Iterator[tuple[str, str]]:
+    def _check_lengths(self, world: World) -> Iterator[tuple[str, str]]:
         for name in _SPEEDS:
             value = getattr(self, name)
             if isinstance(value, (tuple, list)) and len(value) != world.num_clients:
@@ -117,7 +117,7 @@ class Devices(TracksExplicitKeys):
         path = place_of(str(self.file), world.folder)
         if fedscale.is_pickled(path):
             if self.batch_size is None:
-                raise ScenarioError(f"devices.batch_size: {self._batch_problem(True)}")
+                raise ScenarioError(f"devices.batch_size: {self._check_batch_size(True)}")
             return fedscale.read_speeds(path, world.num_clients, self.batch_size)
         table = read_table(path, ("client", *_SPEEDS), self.decimal)
         given = table.columns["client"]
@@ -126,10 +126,10 @@ class Devices(TracksExplicitKeys):
         twice[places] = False
         problems = [
             *unknown_clients(table, world.num_clients),
-            *table.problems_where(twice, "client", lambda row: f"{given[row]:g} is listed twice"),
+            *table.report_rows(twice, "client", lambda row: f"{given[row]:g} is listed twice"),
         ]
         for name in _SPEEDS:
-            problems += table.problems_where(table.columns[name] <= 0, name, lambda row: "must be positive")
+            problems += table.report_rows(table.columns[name] <= 0, name, lambda row: "must be positive")
         table.raise_problems(problems)
         absent = np.setdiff1d(np.arange(world.num_clients), given.astype(np.int64))
         if absent.size:

@@ -133,7 +133,7 @@ def laws() -> dict[str, type[Law]]:
     return {"label_dirichlet": LabelDirichlet, "two_level": TwoLevel, "beta": Beta, "uniform": UniformLaw}
 
 
-def probability_problems(probabilities: Probabilities) -> Iterator[tuple[str, str]]:
+def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for probabilities that are invalid for any number of clients."""
     if isinstance(probabilities, Law):
         yield from ((f"probabilities.{key}", message) for key, message in probabilities.problems())
@@ -147,7 +147,7 @@ def probability_problems(probabilities: Probabilities) -> Iterator[tuple[str, st
         )
 
 
-def probability_problems_in(probabilities: Probabilities, world: World) -> Iterator[tuple[str, str]]:
+def check_probabilities_for_clients(probabilities: Probabilities, world: World) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for probabilities that do not fit the number of clients."""
     if not isinstance(probabilities, Law) and np.ndim(probabilities) == 1:
         given = np.size(np.asarray(probabilities))

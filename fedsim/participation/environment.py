@@ -96,10 +96,10 @@ def local_steps(work: LocalWork, data: ClientData) -> Ids:
     return work.steps(data.num_examples)
 
 
-def packed_row(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:
+def pack_cohort_bits(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:
     """Return a cohort as ceil(N/8) bytes: the bit of client 8j + b is bit 7 - b of byte j (numpy.packbits).
 
-    >>> packed_row(np.array([0, 2, 9]), 10).tolist()
+    >>> pack_cohort_bits(np.array([0, 2, 9]), 10).tolist()
     [160, 64]
     """
     present = np.zeros(num_clients, bool)
@@ -122,7 +122,7 @@ class ScheduleHash:
 
     def update(self, cohort: Ids) -> None:
         """Add the next round's cohort."""
-        self.add_bytes(packed_row(cohort, self.num_clients).tobytes())
+        self.add_bytes(pack_cohort_bits(cohort, self.num_clients).tobytes())
 
     def add_bytes(self, encoded: bytes) -> None:
         """Add the next round in its encoded form."""

@@ -12,7 +12,12 @@ from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
 from fedsim.plugins.errors import PluginError, running_user_code, wrap_user_method
-from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    build_mismatch_error,
+    build_plugin_config,
+    read_plugin_options,
+)
 from fedsim.plugins.reference import PluginRef
 
 CHECKED = ("problems", "problems_in", "nobody_comes")
@@ -83,11 +88,11 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     """Build the config class for `participation: {kind: ...}` from a user's class, function or object."""
     target = plugin_ref.target
     if isinstance(target, type) and callable(getattr(target, "process", None)):
-        options, named = options_of(extension_point, plugin_ref)
+        options, named = read_plugin_options(extension_point, plugin_ref)
     elif isinstance(target, type) and callable(getattr(target, "cohort", None)):
-        options, named = options_of(extension_point, plugin_ref, without=("world",))
+        options, named = read_plugin_options(extension_point, plugin_ref, without=("world",))
     elif inspect.isroutine(target):
-        options, named = options_of(extension_point, plugin_ref, without=("world",))
+        options, named = read_plugin_options(extension_point, plugin_ref, without=("world",))
         if not named:
             raise build_mismatch_error(
                 extension_point,
@@ -103,7 +108,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     if not inspect.isroutine(target):
         _check_call(extension_point, plugin_ref, method, expected)
 
-    place, builds = plugin_ref.place, isinstance(target, type) or inspect.isroutine(target)
+    place, builds = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
 
     def process(self: Any, world: World) -> CustomProcess:
         world = _shorten_seed(world)
@@ -113,7 +118,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):
                 inner = inner.process(world)
         if not callable(getattr(inner, "cohort", None)):
-            raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: must return an object with cohort(round)")
+            raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: must return an object with cohort(round)")
         return CustomProcess(world.num_clients, inner, str(plugin_ref.text), place, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
@@ -137,7 +142,7 @@ def _shorten_seed(world: World) -> World:
 
 def _check_plugin(target: Any, plugin_ref: PluginRef) -> Any:
     written = target.bare if target.process is Participation.process else target.process
-    build, place = wrap_user_method(written, str(plugin_ref.text)), plugin_ref.place
+    build, place = wrap_user_method(written, str(plugin_ref.text)), plugin_ref.location
 
     def process(self: Any, world: World) -> CustomProcess:
         world = _shorten_seed(world)

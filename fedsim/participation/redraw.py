@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import digest
 from fedsim.graphs.topology import Edges
-from fedsim.participation.config import Participation, part_of
+from fedsim.participation.config import Participation, build_part_world
 from fedsim.participation.distributions import Law, resolve
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.all_of import AllOf
@@ -78,7 +78,7 @@ def fix_one_time_draws(config: Participation, world: World, *, chained: bool = F
             replace(config, probabilities=_convert_to_tuple(resolve(config.probabilities, world))) if drawn else config
         )
     if isinstance(config, Separation):
-        return replace(config, of=fix_one_time_draws(config.of, part_of(world, 0), chained=True))
+        return replace(config, of=fix_one_time_draws(config.of, build_part_world(world, 0), chained=True))
     if isinstance(config, Walk):
         graph = config.topology.graph(world, 0)
         once = graph.receivers < graph.senders

@@ -89,7 +89,7 @@ Speeds = (
 )
 
 
-def speed_problems(speeds: Speeds) -> Iterator[tuple[str, str]]:
+def check_speeds(speeds: Speeds) -> Iterator[tuple[str, str]]:
     """Yield (key relative to the speed, message) for speeds that are invalid for any number of clients."""
     if isinstance(speeds, SpeedLaw):
         yield from speeds.problems()

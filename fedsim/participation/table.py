@@ -37,7 +37,7 @@ class CsvTable:
     def __len__(self) -> int:
         return len(self.lines)
 
-    def problems_where(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
+    def report_rows(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
         """Return a problem with the column `key` for each row of a mask. `message` gets the index of the row."""
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
@@ -100,4 +100,4 @@ def unknown_clients(table: CsvTable, num_clients: int) -> list[Problem]:
     given = table.columns["client"]
     wrong = (given != np.floor(given)) | (given < 0) | (given >= num_clients)
     allowed = f"clients are numbered 0 to {num_clients - 1}"
-    return table.problems_where(wrong, "client", lambda row: f"{given[row]:g} does not exist ({allowed})")
+    return table.report_rows(wrong, "client", lambda row: f"{given[row]:g} does not exist ({allowed})")

@@ -8,7 +8,12 @@ from typing import Any
 
 from fedsim.core.client_work import ARGUMENTS, CLIENT, SHARED, ClientWork
 from fedsim.plugins.errors import running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    build_mismatch_error,
+    build_plugin_config,
+    read_plugin_options,
+)
 from fedsim.plugins.reference import PluginRef
 
 
@@ -34,7 +39,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         raise build_mismatch_error(
             extension_point, plugin_ref, f"has train{signature}; it is called with ({', '.join(ARGUMENTS)})"
         ) from None
-    options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
+    options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
 
     def build(self: Any, folder: str, client: Any) -> Any:
         with running_user_code(str(plugin_ref.text)):

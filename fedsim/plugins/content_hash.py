@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.plugins.dataset_cache import CachedItems, cache_items, counted_together, get_cached_items
-from fedsim.plugins.object_hash import holds_generator, inside_of
+from fedsim.plugins.dataset_cache import CachedItems, cache_items, get_cached_items, summing_loaded_sizes
+from fedsim.plugins.object_hash import hash_object_contents, holds_generator
 from fedsim.plugins.randomness import generator_states, seeded_from_key
 
 SAMPLED_ITEMS = 16
@@ -56,24 +56,28 @@ def as_array(value: Any) -> npt.NDArray[Any]:
     return np.asarray(value)
 
 
-def digest_of(target: Any) -> str:
+def hash_examples(target: Any) -> str:
     """Return a hash of the examples in a value, or an empty string if it holds none or they cannot be hashed."""
     if not (isinstance(target, Mapping | list | tuple) or is_dataset(target)) or not len(target):
         return ""
     known = is_items(target) and getattr(type(target), "__hash__", None) == object.__hash__
     if known and target in _known:
         inside, digest = _known[target]
-        if inside and inside == inside_of(target):
+        if inside and inside == hash_object_contents(target):
             return digest
     found = sha256()
-    with seeded_from_key(0), counted_together():  # items may use random transforms
+    with seeded_from_key(0), summing_loaded_sizes():  # items may use random transforms
         digest = found.hexdigest()[:16] if _add(found, target) else ""
     if known:
-        _known[target] = inside_of(target), digest  # last, because the dataset may have cached items meanwhile
+        # last, because the dataset may have cached items meanwhile
+        _known[target] = (
+            hash_object_contents(target),
+            digest,
+        )
     return digest
 
 
-def sampled_digest_of(target: Any) -> str:
+def hash_example_sample(target: Any) -> str:
     """Return a hash of lazy datasets: their lengths, their `targets` and a few evenly spaced items.
 
     The hash is empty if the value holds no examples or they cannot be hashed.

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.plugins.object_hash import inside_of
+from fedsim.plugins.object_hash import hash_object_contents
 
 log = logging.getLogger(__name__)
 
@@ -51,14 +51,14 @@ class CachedItems:
 def cache_items(dataset: Any, pairs: CachedItems) -> None:
     """Keep the items of a dataset until `drop_cached_items` is called or the dataset is deleted."""
     with suppress(TypeError):  # The dataset cannot be a weak key.
-        _cache[dataset] = inside_of(dataset), pairs
+        _cache[dataset] = hash_object_contents(dataset), pairs
 
 
 def get_cached_items(dataset: Any) -> CachedItems | None:
     """Return the remembered items of a dataset, or None if there are none or the dataset has changed since."""
     with suppress(TypeError, KeyError):
         state, pairs = _cache[dataset]
-        if state and state == inside_of(dataset):
+        if state and state == hash_object_contents(dataset):
             return pairs
     return None
 
@@ -70,7 +70,7 @@ def drop_cached_items(dataset: Any) -> None:
 
 
 @contextmanager
-def counted_together() -> Iterator[None]:
+def summing_loaded_sizes() -> Iterator[None]:
     """Add up the sizes passed to `warn_if_large` inside this block, for example for one dataset per client."""
     token = _planned.set([0])
     try:

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any
 
 from fedsim.core.errors import FedsimError, NonFiniteError
-from fedsim.plugins.randomness import no_unseeded, seeded_from_key
+from fedsim.plugins.randomness import rejecting_unseeded_generators, seeded_from_key
 from fedsim.plugins.source_files import is_library
 
 
@@ -67,7 +67,7 @@ def running_user_code(what: str, *key: int) -> Iterator[None]:
     the global generators are seeded with it.
     """
     try:
-        with no_unseeded(), seeded_from_key(*key) if key else nullcontext():
+        with rejecting_unseeded_generators(), seeded_from_key(*key) if key else nullcontext():
             yield
     except FedsimError:
         raise

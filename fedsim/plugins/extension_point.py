@@ -28,7 +28,7 @@ from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.inputs import InputPath, Reads, placed
 from fedsim.plugins.entry_points import entry_points
 from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
-from fedsim.plugins.reference import Hashing, PluginRef, PythonObject, is_reference, of_object, resolve_reference
+from fedsim.plugins.reference import Hashing, PluginRef, PythonObject, is_reference, resolve_object, resolve_reference
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
@@ -76,7 +76,7 @@ class PluginConfig:
         return _rebuild_config, (self.extension_point, self.plugin_ref, values)
 
 
-def given_to(part: object, given: T) -> T:
+def copy_for_plugin(part: object, given: T) -> T:
     """Return `given`, or a deep copy if `part` is a plugin, which might modify it in place."""
     return deepcopy(given) if isinstance(part, PluginConfig) else given
 
@@ -128,7 +128,7 @@ class ExtensionPoint:
         InvalidPluginError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
         plugin_ref = (
-            of_object(word.target, None, hashing)
+            resolve_object(word.target, None, hashing)
             if isinstance(word, PythonObject)
             else resolve_reference(word, folder, self.group)
         )
@@ -136,9 +136,8 @@ class ExtensionPoint:
 
     def config_of(self, plugin_ref: PluginRef) -> type:
         """Return the config class of a plugin. The same class is returned for as long as it is in use."""
-        kept = (
-            plugin_ref.given if takes_any_keyword(plugin_ref.target) else ()
-        )  # with **kwargs, the section's keys are its options
+        # with **kwargs, the section's keys are its options
+        kept = plugin_ref.given if takes_any_keyword(plugin_ref.target) else ()
         # The id cannot be reused, because the cached class keeps the target alive.
         files = tuple(plugin_ref.files.items())
         known = (self.group, str(plugin_ref.text), id(plugin_ref.target), tuple(sorted(kept)), files, plugin_ref.folder)
@@ -171,7 +170,7 @@ def build_mismatch_error(extension_point: ExtensionPoint, plugin_ref: PluginRef,
         if inspect.isroutine(plugin_ref.target)
         else "object"
     )
-    called = f"{plugin_ref.place}: the {kind} {plugin_ref.name or plugin_ref.text}"
+    called = f"{plugin_ref.location}: the {kind} {plugin_ref.name or plugin_ref.text}"
     return InvalidPluginError(f"{called} {why}" if why else f"must be {extension_point.what}; {called} is not")
 
 
@@ -288,7 +287,7 @@ def _identity(value: Any) -> Any:
     return value
 
 
-def options_of(
+def read_plugin_options(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, *, without: Collection[str] = (), target: Any = None
 ) -> tuple[tuple[PluginOption, ...], frozenset[str]]:
     """Return the options of a class or function, and which of the names in `without` its signature has.

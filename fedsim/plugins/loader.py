@@ -22,7 +22,7 @@ from typing import Any
 
 from fedsim.compat import find_module
 from fedsim.plugins.imports import find_imports
-from fedsim.plugins.randomness import no_unseeded
+from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.plugins.source_files import is_installed
 
 PACKAGE = "fedsim_code"
@@ -325,7 +325,7 @@ def _list_module_and_parents(dotted: str) -> list[str]:
     return [".".join(parts[: k + 1]) for k in range(len(parts))]
 
 
-def folder_of(file: str) -> tuple[str, str]:
+def find_import_root(file: str) -> tuple[str, str]:
     """Return the import root of a file and its dotted name. The root is the folder above its top-level package."""
     folder, name = os.path.split(file)
     parts = [name.removesuffix(".py")]
@@ -357,13 +357,13 @@ def open_folder(path: str, beside: str = "") -> ModuleFolder:
     return folder
 
 
-def opened_for(file: str) -> tuple[ModuleFolder, str]:
+def open_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
     """Return the `ModuleFolder` from which a file is imported, and the file's dotted name in it.
 
     A file inside a package may import its siblings as a module does (absolute or relative), or as a script does (by
     bare name). A script gets a separate `ModuleFolder`, because a bare name can mean a different file there.
     """
-    where, dotted = folder_of(file)
+    where, dotted = find_import_root(file)
     beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
     as_script = beside and ModuleFolder(where, beside=beside).is_script(dotted)
     return open_folder(where, beside if as_script else ""), dotted
@@ -371,7 +371,7 @@ def opened_for(file: str) -> tuple[ModuleFolder, str]:
 
 def import_from_folder(folder: ModuleFolder, dotted: str) -> ModuleType:
     """Import a module of a folder, once. Its exceptions pass through, and unseeded generators are rejected."""
-    with no_unseeded():
+    with rejecting_unseeded_generators():
         return importlib.import_module(folder.get_full_name(dotted))
 
 

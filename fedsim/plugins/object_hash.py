@@ -16,7 +16,7 @@ PROTOCOL = 5
 """The first pickle protocol that writes arrays without copying them."""
 
 
-def inside_of(target: Any) -> str:
+def hash_object_contents(target: Any) -> str:
     """Return a hash of everything an object holds: values, arrays, and the code and closures of functions.
 
     The hash is valid only in this process, because opaque objects such as open files count by their identity. It is

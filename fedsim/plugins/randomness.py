@@ -2,8 +2,8 @@
 
 `numpy.random.default_rng()` and `random.Random()` without a seed, and `torch.seed()`, raise an error that names the
 user's line. To detect them, the functions through which these libraries get entropy are wrapped once, when user code
-first runs. The wrappers act only inside `no_unseeded` and only on calls made directly by user code. Direct use of
-`os.urandom`, and `seed()` on a user's own `torch.Generator`, are not detected.
+first runs. The wrappers act only inside `rejecting_unseeded_generators` and only on calls made directly by user code.
+Direct use of `os.urandom`, and `seed()` on a user's own `torch.Generator`, are not detected.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class UnseededError(RuntimeError):
 
 
 @contextmanager
-def no_unseeded() -> Iterator[None]:
+def rejecting_unseeded_generators() -> Iterator[None]:
     """Reject unseeded random generators inside this block.
 
     Raises

@@ -20,17 +20,17 @@ from typing import Any, Literal
 
 from fedsim.compat import find_module
 from fedsim.core.config.inputs import place_of
-from fedsim.plugins.content_hash import digest_of, sampled_digest_of
+from fedsim.plugins.content_hash import hash_example_sample, hash_examples
 from fedsim.plugins.entry_points import entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
 from fedsim.plugins.loader import (
     ModuleFolder,
     Source,
-    folder_of,
+    find_import_root,
     import_from_folder,
     locate_user_module,
     open_folder,
-    opened_for,
+    open_folder_for_file,
     register_received_sources,
 )
 from fedsim.plugins.source_files import is_installed
@@ -102,17 +102,17 @@ class PluginRef:
     folder: str = "."
 
     @property
-    def hashed(self) -> bool:
+    def is_hashed(self) -> bool:
         """Whether the plugin's source or contents are part of the run's hash."""
-        return self.content or not self.needed
+        return self.content or not self.must_be_sent
 
     @property
-    def needed(self) -> bool:
+    def must_be_sent(self) -> bool:
         """Whether the plugin cannot be imported by its reference, so that resuming needs the same object again."""
         return str(self.text).startswith(f"{OBJECT}:")
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """FILE:LINE of the plugin's definition, or its reference if the source is unknown."""
         return locate_definition(self.target) or str(self.text)
 
@@ -178,10 +178,10 @@ class Sources(dict[str, Source]):
     """Sources that become importable when they are unpickled, before the objects that need them."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _made_known, (dict(self),)
+        return _register_reference, (dict(self),)
 
 
-def _made_known(sources: Mapping[str, Source]) -> None:
+def _register_reference(sources: Mapping[str, Source]) -> None:
     register_received_sources(sources)
 
 
@@ -194,7 +194,7 @@ def attach_sources(value: Any) -> Any:
     cls = type(value)
     if cls.__module__.partition(".")[0] in ("fedsim", "builtins", "numpy"):
         return value
-    sources = of_object(cls).collect_sources()
+    sources = resolve_object(cls).collect_sources()
     return ValueWithSources(value, sources) if sources else value
 
 
@@ -228,9 +228,9 @@ def resolve_reference(word: str, folder: str, group: str) -> PluginRef:
     InvalidPluginError : the target does not exist, or its module cannot be imported.
     """
     if isinstance(word, ObjectText):
-        return of_object(word.target, word)
+        return resolve_object(word.target, word)
     if not is_reference(word):
-        return replace(_of_module(entry_points(group)[word].value, folder), text=word)
+        return replace(_resolve_in_module(entry_points(group)[word].value, folder), text=word)
     path, _, name = word.rpartition(":")
     if path == OBJECT:
         raise InvalidPluginError(
@@ -240,11 +240,11 @@ def resolve_reference(word: str, folder: str, group: str) -> PluginRef:
         path, name = (path or name), ""
     if _is_file(path):
         file = os.path.normpath(place_of(path, folder))
-        return _in_file(word, path, file, name)
-    return _of_module(word, folder)
+        return _resolve_in_file(word, path, file, name)
+    return _resolve_in_module(word, folder)
 
 
-def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
+def _resolve_in_file(word: str, path: str, file: str, name: str) -> PluginRef:
     if not os.path.isfile(file):
         what = "is a folder" if os.path.isdir(file) else "does not exist"
         beside = [n for n in _list_folder(os.path.dirname(file)) if n.endswith(".py")]
@@ -255,7 +255,7 @@ def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
         raise InvalidPluginError(
             f"{file}: Python cannot import a file with a dot in its name before .py; rename the file"
         )
-    folder, dotted = _import_or_raise(partial(opened_for, file), file)
+    folder, dotted = _import_or_raise(partial(open_folder_for_file, file), file)
     module = _import_or_raise(partial(import_from_folder, folder, dotted), file)
     target = _resolve_attribute(module, name, file, path)
     return PluginRef(
@@ -263,7 +263,7 @@ def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
     )
 
 
-def _of_module(word: str, folder: str) -> PluginRef:
+def _resolve_in_module(word: str, folder: str) -> PluginRef:
     dotted, _, name = word.partition(":")
     if not all(part.isidentifier() for part in dotted.split(".")):
         raise InvalidPluginError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
@@ -368,7 +368,7 @@ def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]
     return metadata.packages_distributions()
 
 
-def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
+def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
     """Resolve a Python object: by its source file if it has one, otherwise as the object itself.
 
     `text` is the object's reference if that is known already. Otherwise `hashing` says how examples are identified.
@@ -394,7 +394,7 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
     home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
-        where, dotted = folder_of(file)
+        where, dotted = find_import_root(file)
         files = _list_source_files(ModuleFolder(where), dotted, name)
         return PluginRef(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
@@ -407,7 +407,7 @@ def _build_content_reference(target: Any, hashing: Hashing) -> str:
     """Return a reference that contains the hash of a dataset's examples, or an empty string for any other object."""
     if hashing == "none":
         return ""
-    prefix, digest = (SAMPLED, sampled_digest_of(target)) if hashing == "sample" else (HASHED, digest_of(target))
+    prefix, digest = (SAMPLED, hash_example_sample(target)) if hashing == "sample" else (HASHED, hash_examples(target))
     return digest and prefix + digest
 
 

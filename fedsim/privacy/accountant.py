@@ -55,7 +55,7 @@ TIGHT = 64
 
 
 @lru_cache(maxsize=16)
-def _one_round(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
+def _compute_round_rdp(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
     """Return the RDP of one round at each of `ORDERS`."""
     unsampled = [order / (2 * ratio**2) for order in ORDERS]
     if share == 1.0:  # no amplification by sampling
@@ -150,6 +150,6 @@ def compute_epsilon(sampling: Sampling, share: float, ratio: float, rounds: int,
         return 0.0
     found = [
         rounds * rdp + log1p(-1 / order) - log(order * delta) / (order - 1)
-        for order, rdp in zip(ORDERS, _one_round(sampling, share, ratio), strict=True)
+        for order, rdp in zip(ORDERS, _compute_round_rdp(sampling, share, ratio), strict=True)
     ]
     return max(0.0, min(found))

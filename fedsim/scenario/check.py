@@ -35,7 +35,7 @@ from fedsim.scenario.tree import (
     is_broken,
     to_plain_value,
 )
-from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, keys_of
+from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
 
 INVALID: Final = object()
 """The result for a value that failed validation."""
@@ -117,7 +117,7 @@ def read_config(
     node: MappingNode, cls: type, path: Path, key: SourceLocation, report: ValidationContext, others: Mapping[str, type]
 ) -> Any:
     """Return a config object, or INVALID if a key is invalid or the config's own `problems()` yields anything."""
-    known = keys_of(cls)
+    known = get_config_keys(cls)
     # Only the options of built-in components must be finite.
     if issubclass(cls, PluginConfig) or not cls.__module__.startswith("fedsim."):
         known = {name: replace(key, annotation=Annotated[key.annotation, ANY_NUMBER]) for name, key in known.items()}
@@ -185,7 +185,7 @@ def _unknown_key_hint(
     """Return a hint for an unknown key: an option of another choice, a typo, or a key of another section."""
     if (spelling := field_name(name, known)) != name:
         return f"; it is another spelling of {spelling!r}, which is also given"
-    choices = [tag for tag, cls in others.items() if name in keys_of(cls)]
+    choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
     if choices:
         return f"; it is an option of {join_with_or(choices)}"
     hint = did_you_mean(name, known)
@@ -315,7 +315,7 @@ def _describe_mapping(allowed: AllowedValues, got: Any = None) -> str:
     if allowed.members is None:
         return "a list of mappings"
     if allowed.key is None:
-        names = list(keys_of(allowed.members[""]))
+        names = list(get_config_keys(allowed.members[""]))
         return f"a mapping with {'keys such as ' if len(names) > 3 else ''}{', '.join(names[:3])}"
     tags = list(allowed.members)
     example = got if got in tags else tags[0]

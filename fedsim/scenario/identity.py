@@ -8,7 +8,7 @@ from dataclasses import fields
 from hashlib import sha256
 from typing import Any
 
-from fedsim.core.config.inputs import HashedInput, files_of, hash_input
+from fedsim.core.config.inputs import HashedInput, hash_input, iterate_input_files
 from fedsim.core.config.plain import plain_value
 from fedsim.core.errors import ScenarioError
 from fedsim.scenario.scenario import OF_A_STUDY, Scenario
@@ -49,7 +49,7 @@ def read_inputs(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[
     """
     sections = {f.name: getattr(scenario, f.name) for f in fields(scenario) if f.name not in NOT_HASHED}
     try:
-        found = tuple(hash_input(file, known) for file in files_of(sections, scenario.folder))
+        found = tuple(hash_input(file, known) for file in iterate_input_files(sections, scenario.folder))
     except ScenarioError as error:
         raise placed(scenario, error) from error
     # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.

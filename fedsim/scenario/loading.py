@@ -14,17 +14,17 @@ from typing import Any
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.accepted import is_accepted
 from fedsim.metrics.registry import check_rankable
-from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, ObjectText, PythonObject, of_object
+from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, ObjectText, PythonObject, resolve_object
 from fedsim.scenario.check import INVALID, ValidationContext, read_keys
 from fedsim.scenario.checks import searches, variants
-from fedsim.scenario.checks.consistency import cross_problems
+from fedsim.scenario.checks.consistency import check_across_sections
 from fedsim.scenario.messages import did_you_mean, escape_control_characters, format_value
 from fedsim.scenario.raw import (
     Overrides,
     RawScenario,
     apply_values,
+    build_problem,
     input_folder,
-    problem_at,
     read_mapping,
     read_scenario,
     reread_tree,
@@ -43,7 +43,7 @@ from fedsim.scenario.tree import (
     find_nearest_node,
     find_node,
 )
-from fedsim.scenario.types import keys_of, map_keys_to_paths
+from fedsim.scenario.types import get_config_keys, map_keys_to_paths
 
 MAX_RUNS = 10_000
 MAX_KEY = 200
@@ -161,7 +161,9 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
         return [whole]
     count = prod(len(values) for values in whole.sweep.values())
     if count > MAX_RUNS:
-        raise ScenarioError([problem_at(sweep.key, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")])
+        raise ScenarioError(
+            [build_problem(sweep.key, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")]
+        )
     single = replace(raw, tree=MappingNode({k: e for k, e in raw.tree.entries.items() if k != "sweep"}, raw.tree.place))
     axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, ListNode)}
     runs: list[Scenario] = []
@@ -189,14 +191,14 @@ def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: 
             for place, run in enumerate(along):
                 if run in along[:place]:
                     text = f"{format_value(sweep[key][place])} is listed twice in different spellings; remove one"
-                    yield problem_at(items[place].place, f"sweep.{key}.{place}", text)
+                    yield build_problem(items[place].place, f"sweep.{key}.{place}", text)
 
 
 def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
     """Return a scenario's original input with overrides, or its fields if it was modified or has no origin."""
     if scenario.origin is not None and _validate(reread_tree(scenario.origin, ())) == scenario:
         return reread_tree(scenario.origin, overrides)
-    return read_mapping({key: getattr(scenario, key) for key in keys_of(Scenario)}, overrides, scenario.folder)
+    return read_mapping({key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder)
 
 
 def _validate(raw: RawScenario) -> Scenario:
@@ -208,7 +210,7 @@ def _validate(raw: RawScenario) -> Scenario:
     # These sections override the others, so bare names must be expanded first.
     if {"compare", "sweep"} & whole.entries.keys():
         whole = expand_all_shorthands(whole, Scenario, report.folder)
-    known = keys_of(Scenario)
+    known = get_config_keys(Scenario)
     top = whole.place if whole.place.file else SourceLocation(raw.file)
     tree: MappingNode = whole
     written: tuple[variants.RawVariant, ...] = ()
@@ -222,7 +224,7 @@ def _validate(raw: RawScenario) -> Scenario:
             if name not in values and not spec.required:
                 sound[name] = spec.factory() if spec.factory else spec.default
     sound["folder"] = os.path.normpath(report.folder)
-    for path, message in cross_problems(sound):
+    for path, message in check_across_sections(sound):
         if not is_accepted():
             report.add(find_nearest_node(tree, path).place, path, message)
     for path, message in _sweep_problems(sound.get("sweep") or {}, search):
@@ -262,7 +264,7 @@ def _build_variants(
         except ScenarioError as error:
             problems.update(dict.fromkeys(replace(p, key=one.key_in_compare(p.key)) for p in error.problems))
         else:
-            found.append(Variant(position=one.position, name=one.name, says=one.says, scenario=whole))
+            found.append(Variant(position=one.position, name=one.name, says=one.overridden_keys, scenario=whole))
     if problems:
         raise ScenarioError(_sort_problems(list(problems), raw.file))
     return found
@@ -303,7 +305,7 @@ def _sweep_problems(
             yield ("sweep", "metric"), why
     for key in sweep:
         first = key.split(".")[0]
-        known = [name for name in keys_of(Scenario) if name not in OF_A_STUDY | {"folder"}]
+        known = [name for name in get_config_keys(Scenario) if name not in OF_A_STUDY | {"folder"}]
         if first not in known:
             yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
@@ -381,7 +383,7 @@ def _assign_places(node: Node, path: tuple[str, ...]) -> Node:
             found = _get_value_at_path(option[1], path[len(above) :], node.place)
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
             # The reference must match, or this is a different object.
-            if found is not None and str(of_object(found, None, hashing).text) == node.value:
+            if found is not None and str(resolve_object(found, None, hashing).text) == node.value:
                 return ScalarNode(ObjectText.of(node.value, found), node.place)
     return node
 

@@ -20,7 +20,7 @@ from fedsim.scenario.tree import (
     respell_keys,
     to_plain_value,
 )
-from fedsim.scenario.types import AllowedValues, get_allowed_values, get_value_type, keys_of
+from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys, get_value_type
 
 
 def merge_trees(base: Node, over: Node, annotation: Any, report: ValidationContext, path: tuple[str, ...] = ()) -> Node:
@@ -87,7 +87,7 @@ def _keep_common_entries(base: MappingNode, over: MappingNode, annotation: Any, 
     )
     if old is None or new is None:
         return {}
-    before, after = keys_of(old), keys_of(new)
+    before, after = get_config_keys(old), get_config_keys(new)
     alike = (
         name
         for name in before

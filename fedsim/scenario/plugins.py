@@ -10,10 +10,10 @@ from typing import Any
 from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.plugins.errors import place_of_error, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.plugins.object_hash import inside_of
+from fedsim.plugins.object_hash import hash_object_contents
 from fedsim.plugins.reference import PluginRef
 from fedsim.scenario.scenario import Scenario
-from fedsim.system.memory_limit import allocation_failed, out_of_memory
+from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 
 Objects = tuple[tuple[str, int, str], ...]
 """For each object without a source file: its dotted key, its id, and a fingerprint of its contents."""
@@ -50,33 +50,35 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
 def list_unhashable_objects(scenario: Scenario) -> tuple[str, ...]:
     """Return "key: name" for each object that the scenario hash cannot cover, because it has no source file."""
     return tuple(
-        f"{key}: {plugin_ref.name}" for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.hashed
+        f"{key}: {plugin_ref.name}" for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.is_hashed
     )
 
 
 def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
     """Return (dotted key, object) for each object that cannot be loaded again from its reference."""
-    return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.needed]
+    return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.must_be_sent]
 
 
-def objects_of(scenario: Scenario) -> Objects:
+def list_unhashed_objects(scenario: Scenario) -> Objects:
     """Return the objects that affect the results but are not covered by the scenario hash. Sinks are excluded."""
-    things = {key: plugin_ref for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.hashed}
+    things = {key: plugin_ref for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.is_hashed}
     # An id is never reused, because the plugin's config class keeps the object alive.
     held = {
-        key: (id(one.target), inside_of(one.target)) for key, one in things.items() if key.split(".")[0] != "metrics"
+        key: (id(one.target), hash_object_contents(one.target))
+        for key, one in things.items()
+        if key.split(".")[0] != "metrics"
     }
     return tuple((key, *which) for key, which in held.items())
 
 
 def record_objects(run: str, scenario: Scenario) -> None:
-    """Record the objects of a run that is starting, for `same_objects`."""
-    _had[run] = objects_of(scenario)
+    """Record the objects of a run that is starting, for `used_same_objects`."""
+    _had[run] = list_unhashed_objects(scenario)
 
 
-def same_objects(run: object, scenario: Scenario) -> bool:
+def used_same_objects(run: object, scenario: Scenario) -> bool:
     """Return whether a run used the same objects as a scenario. For another process's run, they never are."""
-    now = objects_of(scenario)
+    now = list_unhashed_objects(scenario)
     return not now or (now == _had.get(str(run)) and all(inside for _, _, inside in now))
 
 
@@ -114,14 +116,16 @@ def reject_edited_plugins(scenario: Scenario) -> None:
 def plugin_location_suffix(strategy: object) -> str:
     """Return " after NAME (FILE:LINE)" for a plugin strategy, to append to a message. Return "" for a built-in one."""
     return (
-        f" after {strategy.plugin_ref.text} ({strategy.plugin_ref.place})" if isinstance(strategy, PluginConfig) else ""
+        f" after {strategy.plugin_ref.text} ({strategy.plugin_ref.location})"
+        if isinstance(strategy, PluginConfig)
+        else ""
     )
 
 
 def explain_error(scenario: Scenario, error: Exception) -> Exception:
     """Return the error to report: a failed allocation, an error at the user's own line, or else `error` itself."""
-    if allocation_failed(error):
-        too_large = CapacityError(out_of_memory())
+    if is_allocation_error(error):
+        too_large = CapacityError(describe_allocation_error())
         too_large.__cause__ = error
         return too_large
     place, things = place_of_error(error), find_plugins(scenario)

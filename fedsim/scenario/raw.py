@@ -38,11 +38,11 @@ from fedsim.scenario.tree import (
     expand_all_shorthands,
     find_node,
     is_broken,
-    plain_python,
     respell_tree,
+    to_builtin_types,
     to_plain_value,
 )
-from fedsim.scenario.types import AllowedValues, get_allowed_values, keys_of, list_config_classes
+from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys, list_config_classes
 
 NO_FILE = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""
@@ -65,7 +65,7 @@ class RawScenario:
     complete: bool = True
 
 
-def problem_at(place: SourceLocation, key: str, message: str) -> Problem:
+def build_problem(place: SourceLocation, key: str, message: str) -> Problem:
     """Return a `Problem` with the file, line and column of `place`."""
     return Problem(place.file, place.line, place.column, key, message)
 
@@ -125,7 +125,7 @@ def _require_mapping(found: document.Document, file: str, folder: str) -> RawSce
         return RawScenario(file, folder, None, tuple(problems), found.complete)
     if not isinstance(root, MappingNode):
         text = f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(to_plain_value(root))}"
-        return RawScenario(file, folder, None, (*problems, problem_at(root.place, "", text)), found.complete)
+        return RawScenario(file, folder, None, (*problems, build_problem(root.place, "", text)), found.complete)
     return RawScenario(file, folder, root, tuple(problems), found.complete)
 
 
@@ -138,7 +138,10 @@ def _with_base(raw: RawScenario) -> RawScenario:
 
     def reject(message: str) -> RawScenario:
         return replace(
-            raw, tree=tree, problems=(*raw.problems, problem_at(entry.node.place, "extends", message)), complete=False
+            raw,
+            tree=tree,
+            problems=(*raw.problems, build_problem(entry.node.place, "extends", message)),
+            complete=False,
         )
 
     name = to_plain_value(entry.node)
@@ -242,9 +245,11 @@ def _candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str)
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
     chosen = get_allowed_values(annotation).choose_class(tags, folder)
     members = (
-        [chosen] if chosen and name in keys_of(chosen) else [*(get_allowed_values(annotation).members or {}).values()]
+        [chosen]
+        if chosen and name in get_config_keys(chosen)
+        else [*(get_allowed_values(annotation).members or {}).values()]
     )
-    return [keys_of(cls)[name].annotation for cls in members if name in keys_of(cls)]
+    return [get_config_keys(cls)[name].annotation for cls in members if name in get_config_keys(cls)]
 
 
 def _with_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
@@ -267,12 +272,12 @@ def _with_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
         dotted, equals, text = option.partition("=")
         if not equals or not dotted.strip():
             problems.append(
-                problem_at(place, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
+                build_problem(place, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
             )
             continue
         found = document.read(text.encode("utf-8", "replace"), "--set", "--set")
         if found.problems:
-            problems.extend(problem_at(place, dotted.strip(), p.message) for p in found.problems)
+            problems.extend(build_problem(place, dotted.strip(), p.message) for p in found.problems)
             continue
         values.append((dotted.strip(), _assign_place(found.root or ScalarNode(None, place), place)))
     raw = replace(raw, problems=tuple(problems))
@@ -290,7 +295,7 @@ def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
 
 def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
     """Combine an object that replaces a section with the keys of that section that still apply to it."""
-    known = keys_of(Scenario).get(key)
+    known = get_config_keys(Scenario).get(key)
     allowed = get_allowed_values(known.annotation) if known is not None else AllowedValues()
     there = raw.tree.entries.get(key) if raw.tree is not None else None
     if allowed.extension_point is None or not isinstance(node, ScalarNode) or not isinstance(node.value, PythonObject):
@@ -396,7 +401,7 @@ def _to_tree(
     named = isinstance(value, Mapping) and allowed.key in value
     if extension_point is not None and extension_point.takes is not None and not named and extension_point.takes(value):
         return ScalarNode(PythonObject(value), place)
-    value = plain_python(value)
+    value = to_builtin_types(value)
     if isinstance(value, str | int | float | None):
         return ScalarNode(value, place)
     if len(path) > document.MAX_DEPTH:

@@ -17,7 +17,14 @@ from fedsim.scenario.check import build_validator
 from fedsim.scenario.checks.searches import SearchOptions, SearchRange
 from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.types import AllowedValues, ConfigKey, field_texts, first_line, get_allowed_values, keys_of
+from fedsim.scenario.types import (
+    AllowedValues,
+    ConfigKey,
+    get_allowed_values,
+    get_config_keys,
+    get_summary_line,
+    read_field_docstrings,
+)
 
 Schema = dict[str, Any]
 Things = Sequence[type]
@@ -56,8 +63,8 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
     own = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
     shown = {key: _partial_section(key, value) for key, value in own.items()}
-    strategies = (get_allowed_values(keys_of(Scenario)["strategy"].annotation).members or {}).values()
-    options = sorted({name for cls in strategies for name in (*keys_of(cls), *_list_aliases(cls))})
+    strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).members or {}).values()
+    options = sorted({name for cls in strategies for name in (*get_config_keys(cls), *_list_aliases(cls))})
     dotted = rf"^({'|'.join(own)})\."
     return {
         "title": "variant",
@@ -81,7 +88,7 @@ def _build_search_schema() -> Schema:
 
 def _partial_section(key: str, whole: Schema) -> Schema:
     """Return the schema of a section that overrides another one and may therefore omit any key."""
-    allowed = get_allowed_values(keys_of(Scenario)[key].annotation)
+    allowed = get_allowed_values(get_config_keys(Scenario)[key].annotation)
     if not allowed.structured:
         return whole
     words = [] if allowed.spelled is None else ["string"]
@@ -100,21 +107,21 @@ def schema_text(things: Things = ()) -> str:
 def _build_object_schema(
     cls: type, definitions: dict[str, Schema], tag: str | None = None, things: Things = ()
 ) -> Schema:
-    texts = field_texts(cls)
+    texts = read_field_docstrings(cls)
     properties: dict[str, Schema] = {}
-    for name, key in keys_of(cls).items():
+    for name, key in get_config_keys(cls).items():
         found = (
             {"const": key.default}
             if name == tag
             else _build_key_schema(get_allowed_values(key.annotation), definitions, things)
         )
         properties[name] = _annotate_schema(found, texts.get(name), key, required=key.required or name == tag)
-    required = [name for name, key in keys_of(cls).items() if key.required or name == tag]
+    required = [name for name, key in get_config_keys(cls).items() if key.required or name == tag]
     # As patterns, alternative spellings are accepted without being offered twice in completion.
     aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _list_aliases(cls)}
     return {
         "type": "object",
-        "description": first_line(cls),
+        "description": get_summary_line(cls),
         "additionalProperties": False,
         "properties": properties,
         **({"patternProperties": aliases} if aliases else {}),
@@ -124,7 +131,7 @@ def _build_object_schema(
 
 def _list_aliases(cls: type) -> list[str]:
     """Return the alternative spellings that a config class accepts."""
-    return [alias for alias in ALIASES if field_name(alias, keys_of(cls)) != alias]
+    return [alias for alias in ALIASES if field_name(alias, get_config_keys(cls)) != alias]
 
 
 def _annotate_schema(found: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
@@ -192,7 +199,11 @@ def _select_plugin_configs(allowed: AllowedValues, things: Things) -> list[type]
 def _build_plugin_schema(key: str, extension_point: ExtensionPoint, words: list[str], things: Things) -> Schema:
     """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
     word: Schema = {"type": "string", "pattern": ":"}
-    shown = [keys_of(cls)[key].default for cls in things if vars(cls)["extension_point"].group == extension_point.group]
+    shown = [
+        get_config_keys(cls)[key].default
+        for cls in things
+        if vars(cls)["extension_point"].group == extension_point.group
+    ]
     if shown:
         word["not"] = {"enum": shown}
     text = f"A plugin ({extension_point.what}): ./file.py:Name or package.module:Name."
@@ -207,7 +218,7 @@ def _build_reference(cls: type, definitions: dict[str, Schema], tag: str | None,
     if name not in definitions:
         definitions[name] = {}  # Ends the recursion: participation groups can contain groups.
         definitions[name] = {
-            "title": keys_of(cls)[tag].default if tag else cls.__name__,
+            "title": get_config_keys(cls)[tag].default if tag else cls.__name__,
             **_build_object_schema(cls, definitions, tag, things),
         }
     return {"$ref": f"#/definitions/{name}"}

@@ -14,7 +14,7 @@ from fedsim.core.config.plain import options
 from fedsim.core.config.spelling import ALIASES, field_name
 from fedsim.plugins.extension_point import PluginConfig, is_plain
 from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.types import AllowedValues, get_allowed_values, keys_of
+from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys
 
 Source = Literal["file", "base", "--set", "sweep", "default"]
 
@@ -137,7 +137,7 @@ def respell_keys(
     if not ALIASES.keys() & node.entries.keys():
         return node
     cls = allowed.choose_class({**_collect_scalars(node), **(tags or {})}, folder)
-    known = keys_of(cls) if cls is not None else {}
+    known = get_config_keys(cls) if cls is not None else {}
     names = {key: field_name(key, known) for key in node.entries}
     return MappingNode(
         {key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.place
@@ -153,7 +153,7 @@ def respell_tree(node: Node, annotation: Any, folder: str) -> Node:
         return ListNode(tuple(respell_tree(item, allowed.item, folder) for item in node.items), node.place)
     if not isinstance(node, MappingNode) or (cls := allowed.choose_class(_collect_scalars(node), folder)) is None:
         return node
-    known = keys_of(cls)
+    known = get_config_keys(cls)
     entries = {
         name: MappingEntry(entry.key, respell_tree(entry.node, known[name].annotation, folder))
         if name in known
@@ -189,7 +189,7 @@ def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
     if not isinstance(node, MappingNode) or allowed.members is None:
         return node
     cls = allowed.choose_class(_collect_scalars(node), folder)
-    known = keys_of(cls) if cls is not None else {}
+    known = get_config_keys(cls) if cls is not None else {}
     inside = dict(node.entries)
     for name, entry in node.entries.items():
         below = get_allowed_values(known[name].annotation) if name in known else None
@@ -217,7 +217,7 @@ def expand_object(given: PythonObject, place: SourceLocation, key: str) -> Mappi
 def _find_plugin_fields(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
     """Yield the fields of a user's class that hold plugins themselves. Those are expanded separately."""
     try:
-        places = {name: get_allowed_values(key.annotation) for name, key in keys_of(cls).items()}
+        places = {name: get_allowed_values(key.annotation) for name, key in get_config_keys(cls).items()}
     except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.
         return
     for name, value in held.items():
@@ -244,14 +244,14 @@ def as_node(value: Any, place: SourceLocation) -> Node:
 
 
 def _as_written(value: Any) -> Any:
-    """Apply `plain_python` recursively to a value, including its lists and mappings."""
-    value = plain_python(value)
+    """Apply `to_builtin_types` recursively to a value, including its lists and mappings."""
+    value = to_builtin_types(value)
     if isinstance(value, Mapping):
         return {name: _as_written(inner) for name, inner in value.items()}
     return [*map(_as_written, value)] if isinstance(value, list | tuple) else value
 
 
-def plain_python(value: Any) -> Any:
+def to_builtin_types(value: Any) -> Any:
     """Convert NumPy values, paths, enums and subclasses of scalars to built-in types. Other values are unchanged."""
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()

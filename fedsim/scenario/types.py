@@ -20,7 +20,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
-from fedsim.core.config.class_cache import of_class
+from fedsim.core.config.class_cache import cache_per_class
 from fedsim.core.config.tagged import OneOf, Tagged
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
@@ -107,8 +107,8 @@ class ConfigKey:
         object.__setattr__(self, "required", self.default is MISSING and self.factory is None)
 
 
-@of_class
-def keys_of(cls: type) -> dict[str, ConfigKey]:
+@cache_per_class
+def get_config_keys(cls: type) -> dict[str, ConfigKey]:
     """Return the keys of a config class, in order."""
     hints = get_type_hints(cls, include_extras=True)
     found = {}
@@ -188,7 +188,7 @@ def _merge_shapes(a: AllowedValues, b: AllowedValues) -> AllowedValues:
 def get_value_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
     """Return the type of the value under a mapping's key, or None if it is unknown."""
     cls = get_allowed_values(annotation).choose_class(mapping, folder) if annotation is not None else None
-    key = keys_of(cls).get(name) if cls is not None else None
+    key = get_config_keys(cls).get(name) if cls is not None else None
     return key.annotation if key else None
 
 
@@ -201,11 +201,11 @@ def map_keys_to_paths(root: type) -> dict[str, str]:
     ('client.lr', 'strategy.cutoff')
     """
     found: dict[str, str] = {}
-    places = {section: get_allowed_values(key.annotation) for section, key in keys_of(root).items()}
+    places = {section: get_allowed_values(key.annotation) for section, key in get_config_keys(root).items()}
     # Untagged sections come first, because their keys exist whatever else is selected.
     for section, allowed in sorted(places.items(), key=lambda item: item[1].key is not None):
         for cls in (allowed.members or {}).values():
-            for name in keys_of(cls):
+            for name in get_config_keys(cls):
                 found.setdefault(name, f"{section}.{name}")
     return found
 
@@ -225,7 +225,9 @@ def list_config_classes(root: type) -> frozenset[type]:
         cls = waiting.pop()
         if cls not in found:
             found.add(cls)
-            waiting += [member for key in keys_of(cls).values() for member in _list_member_classes(key.annotation)]
+            waiting += [
+                member for key in get_config_keys(cls).values() for member in _list_member_classes(key.annotation)
+            ]
     return frozenset(found)
 
 
@@ -237,10 +239,10 @@ def _list_member_classes(annotation: Any) -> list[type]:
     ]
 
 
-def first_line(cls: type) -> str:
+def get_summary_line(cls: type) -> str:
     """Return the first line of a class's docstring.
 
-    >>> first_line(DefaultTag)
+    >>> get_summary_line(DefaultTag)
     'An annotation with the tag to assume for a mapping that has none.'
     """
     return (inspect.getdoc(cls) or "").split("\n", 1)[0]
@@ -250,11 +252,11 @@ _TEXTS = WeakKeyDictionary[type, dict[str, str]]()
 """A cache of the field docstrings parsed from each class's source."""
 
 
-def field_texts(cls: type) -> dict[str, str]:
+def read_field_docstrings(cls: type) -> dict[str, str]:
     """Return the docstring under each field of a config class, inherited ones included.
 
     >>> from fedsim.scenario import Checkpoint
-    >>> field_texts(Checkpoint)["every"]
+    >>> read_field_docstrings(Checkpoint)["every"]
     'The number of rounds between checkpoints.'
     """
     texts: dict[str, str] = {}

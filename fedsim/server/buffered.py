@@ -84,7 +84,7 @@ class BufferedStrategy(RuleStrategy):
         return tasks
 
     def _record_models(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
-        return records.model_versions(next(iter(tasks.values()))) if tasks else arrays
+        return records.build_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
     def _record_version(self, state: ServerState, step: ServerStep) -> ModelVersion:
         """Return the current model with everything else that the step's dispatched jobs receive."""
@@ -135,7 +135,7 @@ class BufferedStrategy(RuleStrategy):
     def _assign(self, jobs: Sequence[Job]) -> tuple[Assignment, ...]:
         return tuple(Assignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
 
-    def _invite(self, round: int) -> Cohort:
+    def _select_cohort(self, round: int) -> Cohort:
         return self.cursor.move_to(round).cohort
 
     def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:

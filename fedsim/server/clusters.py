@@ -25,7 +25,7 @@ from fedsim.core.clusters import ClusterRule, Placement, Question
 from fedsim.core.coefficients import Coefficients, replace_array
 from fedsim.core.contracts import Constant, Ids, Parameters, RuleState, Vector
 from fedsim.core.state import SAVED_AS, VariableSizeState, flatten, pack_state, restore
-from fedsim.core.sums import DELTA, add_exactly, by_node
+from fedsim.core.sums import DELTA, add_exactly, group_by_node
 from fedsim.server.coordinator import AdapterResult, Coordinator, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
@@ -187,7 +187,7 @@ class ClusterStrategy(Coordinator, Constant):
         self, clients: Ids, ask: Callable[[Ids], tuple[Any, ...]], grid: NodeGrid
     ) -> npt.NDArray[Any]:
         """Call a method on the clients' nodes, and return one row per client."""
-        places = dict(by_node(clients, self.num_nodes))
+        places = dict(group_by_node(clients, self.num_nodes))
         calls = {node: ask(here) for node, here in places.items()}
         answers = grid.each(next(iter(calls.values()))[0], {node: call[1:] for node, call in calls.items()})
         rows = np.concatenate([answers[node] for node in places])

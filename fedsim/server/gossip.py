@@ -18,7 +18,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from fedsim.backends.grid import as_messages
-from fedsim.backends.records import num_bytes, pack, unpack
+from fedsim.backends.records import count_message_bytes, pack, unpack
 from fedsim.core import ClusterLostError, Cohort, Failure, Reply, World, rng
 from fedsim.core.contracts import Ids
 from fedsim.strategies.gossip import Gossip, GossipState, RoundMessages
@@ -189,7 +189,7 @@ class GossipStrategy(Strategy):
         """Write one message for each node that `contents` names."""
         ids = sorted(grid.get_node_ids())
         if self._round is not None:
-            self._round.bytes_down += sum(num_bytes(content) for content in contents.values())
+            self._round.bytes_down += sum(count_message_bytes(content) for content in contents.values())
         return [
             Message(content, dst_node_id=ids[node], message_type=kind, group_id=str(round))
             for node, content in sorted(contents.items())
@@ -206,5 +206,5 @@ def decode_replies(replies: Iterable[Message | Reply]) -> tuple[PeerReply, ...]:
         if message.has_error():
             raise ClusterLostError(f"node {message.metadata.src_node_id} replied with an error: {message.error.reason}")
         _, values, arrays = unpack(message.content)
-        found.append(PeerReply(int(values["node"]), values, arrays, num_bytes(message.content)))
+        found.append(PeerReply(int(values["node"]), values, arrays, count_message_bytes(message.content)))
     return tuple(sorted(found, key=lambda reply: reply.node))

@@ -9,7 +9,7 @@ import numpy as np
 from fedsim.core import Layout, Rule
 from fedsim.core.contracts import Vector
 from fedsim.optimizers.server import Server
-from fedsim.plugins.extension_point import given_to
+from fedsim.plugins.extension_point import copy_for_plugin
 from fedsim.server.coordinator import ServerState
 
 
@@ -32,7 +32,7 @@ def update_model(
     size = len(state.params) - (0 if layout is None else layout.buffers.size)
     params, buffers, optimizer = state.params[:size], state.params[size:], state.optimizer
     if rule.server_optimizer is not None:
-        update, server = given_to(rule.server_optimizer, (update, Server(round, params, rate, layout)))
+        update, server = copy_for_plugin(rule.server_optimizer, (update, Server(round, params, rate, layout)))
         if update is None:
             optimizer, update = rule.server_optimizer.rest(optimizer, server)
         else:

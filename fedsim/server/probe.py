@@ -38,15 +38,15 @@ from fedsim.backends.grid import NodeGrid
 from fedsim.clients.sketch import RandomProjection
 from fedsim.core import Cohort, Correction, Population, Rule, ScenarioError, World, rng
 from fedsim.core.coefficients import Coefficients, compute_coefficients
-from fedsim.core.config.plain import in_short
+from fedsim.core.config.plain import format_short_value
 from fedsim.core.contracts import Ids, Parameters, RuleState
-from fedsim.core.sums import DELTA, Vector, by_node
+from fedsim.core.sums import DELTA, Vector, group_by_node
 from fedsim.models.lora.factors import Adapters
 from fedsim.participation.buffered.forecast import UpcomingBuffers
 from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.held_out import draw_held_out
 from fedsim.participation.redraw import get_independent_probabilities, make_cohort_sampler
-from fedsim.plugins.extension_point import given_to
+from fedsim.plugins.extension_point import copy_for_plugin
 from fedsim.privacy.noise import SumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
@@ -78,7 +78,7 @@ def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered:
     return found
 
 
-def compared_rules(
+def select_probed_rules(
     chosen: Sequence[Any] | None, betas: Sequence[float], population: Population, *, buffered: bool = False
 ) -> dict[str, Rule]:
     """Return the strategies that a probe compares, by tag: those that were chosen, or the whole family.
@@ -113,7 +113,11 @@ def build_tags(rules: Sequence[Any]) -> list[str]:
     for rule in rules:
         own = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
         usual = (_get_option_default(option) for option in fields(rule) if option.init and option.name != "name")
-        words = (re.findall(r"[\w.+-]+", in_short(value)) for value, at in zip(own, usual, strict=True) if value != at)
+        words = (
+            re.findall(r"[\w.+-]+", format_short_value(value))
+            for value, at in zip(own, usual, strict=True)
+            if value != at
+        )
         tag = "_".join((str(rule.name), *map("-".join, words)))
         count = sum(before.rpartition("-")[0] == tag or before == tag for before in found)
         found.append(f"{tag}-{count + 1}" if count else tag)
@@ -171,7 +175,7 @@ def combine_updates(used: Coefficients, clients: Ids, fresh: Vector, stale: Vect
     return update if used.stale is None else update + used.stale @ stale
 
 
-def nonlinear_update(
+def compute_nonlinear_update(
     rule: Rule,
     state: RuleState,
     cohort: Cohort,
@@ -189,7 +193,7 @@ def nonlinear_update(
     if correction is not None:
         kind, own = correction
         sums = {name: request.compute(*known) for name, request in kind.ask(own, cohort).items()}
-        _, update = kind.step(own, cohort, sums, given_to(kind, update))
+        _, update = kind.step(own, cohort, sums, copy_for_plugin(kind, update))
     return np.zeros(fresh.shape[1]) if update is None else update
 
 
@@ -235,7 +239,7 @@ def estimate_bias_and_variance(updates: Vector, target: Vector, distances: Dista
     return ProbeEstimate(max(0.0, distance - variance / draws), variance, float(squares.std(ddof=1) / np.sqrt(draws)))
 
 
-def closed_form(
+def compute_exact_moments(
     weigh: Callable[[Ids], Coefficients],
     p: Vector,
     fresh: Vector,
@@ -319,7 +323,9 @@ class Prober:
         else:
             self._draw_cohorts = UpcomingBuffers(arrivals, self.draws).sample
         self.chosen = scenario.probe.family is not None
-        self.rules = compared_rules(scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals))
+        self.rules = select_probed_rules(
+            scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals)
+        )
 
     def start(self) -> dict[str, RuleState]:
         """Return the compared rules' states before round 1. Only coefficients are needed, so vectors have length 0."""
@@ -412,7 +418,7 @@ class Prober:
 
             exact, noise = None, self.noise if tag == OWN else None
             if plain and self.independent is not None and (noise is None or distances is EUCLIDEAN):
-                exact = closed_form(weigh, self.independent, fresh, stale, target, distances)
+                exact = compute_exact_moments(weigh, self.independent, fresh, stale, target, distances)
             if exact is not None and noise is not None:
                 moving = self.size if self.adapters is None else int(self._drop_paused(np.ones(self.size), round).sum())
                 exact = exact[0], exact[1] + moving * noise.deviation**2
@@ -427,7 +433,7 @@ class Prober:
                     for one in cohorts
                 ]
             else:
-                updates = [nonlinear_update(rule, state, cohort, fresh, stale, altered) for cohort in cohorts]
+                updates = [compute_nonlinear_update(rule, state, cohort, fresh, stale, altered) for cohort in cohorts]
                 updates = [self._drop_paused(update, round) for update in updates]
             if noise is not None:
                 drawn = (self._draw_noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
@@ -475,7 +481,7 @@ class Prober:
         The client ids must be ascending.
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
-        count, ids = len(clients), dict(by_node(clients, grid.num_nodes))
+        count, ids = len(clients), dict(group_by_node(clients, grid.num_nodes))
         everybody, correction = Cohort(round, clients), self.rule.corrected_by()
         order = self.rule.order(own, everybody)
         if correction is not None:

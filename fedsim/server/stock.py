@@ -15,7 +15,7 @@ from flwr.serverapp import Grid
 
 from fedsim.backends import arrays, records
 from fedsim.backends.grid import as_messages
-from fedsim.backends.stock_messages import ARRAYS, METRICS, named_arrays
+from fedsim.backends.stock_messages import ARRAYS, METRICS, to_named_arrays
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
@@ -73,7 +73,7 @@ class StockStrategy(Coordinator):
             return []
         nodes = sorted(grid.get_node_ids())
         self._first = nodes[0]  # client i is node first + i
-        named = named_arrays(self.layout, state.params)
+        named = to_named_arrays(self.layout, state.params)
         with _seed_global_generators(self.seed, server_round):
             messages = list(
                 self.inner.configure_train(server_round, named, config, _AvailableGrid(grid, self._cohort, nodes))

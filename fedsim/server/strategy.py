@@ -26,10 +26,19 @@ from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, RuleState, 
 from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten
 from fedsim.core.sums import BUFFERS as MOVED
-from fedsim.core.sums import CORRECTION, DELTA, SumPlan, add_exactly, by_node, plan_sums, reduce, select_node_share
+from fedsim.core.sums import (
+    CORRECTION,
+    DELTA,
+    SumPlan,
+    add_exactly,
+    group_by_node,
+    plan_sums,
+    reduce,
+    select_node_share,
+)
 from fedsim.models.lora.factors import Adapters
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.extension_point import PluginConfig, given_to
+from fedsim.plugins.extension_point import PluginConfig, copy_for_plugin
 from fedsim.privacy.noise import SumNoise
 from fedsim.server.adapters import AdapterServer
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
@@ -180,7 +189,7 @@ class RuleStrategy(Coordinator):
         if self.rates is not None:
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
             state = self._rescale_mean(self.rates, state, server_round)
-        cohort = self._invite(server_round)
+        cohort = self._select_cohort(server_round)
         asked, scale = self._build_requests(state, cohort), self.compute_rescaling(state, server_round)
         if scale is not None:
             asked = {name: one.rescaled(scale, cohort.clients) for name, one in asked.items()}
@@ -192,7 +201,7 @@ class RuleStrategy(Coordinator):
         if self.lora is not None:
             planned = replace(planned, sent={**planned.sent, **self.lora.requests()})
             order = order.beside(self.lora.order(cohort, scale))
-        everywhere = planned.everywhere
+        everywhere = planned.needs_all_nodes
         if order is not NOTHING:
             # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.sent()
@@ -201,7 +210,7 @@ class RuleStrategy(Coordinator):
         clients = self.members[cohort.clients]
         receivers = self._find_receivers(state, server_round)
         offline = self._group_by_node(np.setdiff1d(self.members, clients, assume_unique=True)) if self.offline else {}
-        for node, places in by_node(clients, self.num_nodes, everywhere=everywhere or bool(receivers or offline)):
+        for node, places in group_by_node(clients, self.num_nodes, everywhere=everywhere or bool(receivers or offline)):
             if not (len(places) or everywhere or node in receivers or node in offline):
                 continue
             # Indices into `members`.
@@ -229,9 +238,9 @@ class RuleStrategy(Coordinator):
         return self._group_by_node(self.members[self.rule.receivers(state.rule, round)])
 
     def _group_by_node(self, clients: Ids) -> dict[int, Ids]:
-        return {node: clients[places] for node, places in by_node(clients, self.num_nodes)}
+        return {node: clients[places] for node, places in group_by_node(clients, self.num_nodes)}
 
-    def _invite(self, round: int) -> Cohort:
+    def _select_cohort(self, round: int) -> Cohort:
         """Return the clients whose updates a round expects."""
         return Cohort(round, self.participation(round))
 
@@ -324,7 +333,9 @@ class RuleStrategy(Coordinator):
         """Pass the rule's update through the correction's `step`, if there is a correction."""
         if self.correction is None:
             return state, update
-        after, update = self.correction.step(state.correction, cohort, *given_to(self.correction, (sums, update)))
+        after, update = self.correction.step(
+            state.correction, cohort, *copy_for_plugin(self.correction, (sums, update))
+        )
         return replace(state, correction=after), update
 
     def _average_buffers(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
@@ -368,8 +379,8 @@ def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: i
     """
     if not isinstance(rule, PluginConfig):
         return rule.step(state, cohort, sums)
-    before, where = _compute_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.place}: step"
-    after, update = rule.step(state, cohort, given_to(rule, sums))
+    before, where = _compute_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
+    after, update = rule.step(state, cohort, copy_for_plugin(rule, sums))
     if _compute_state_checksums(state) != before:
         raise PluginError(f"{where} changed the state that it was given; return a new state instead")
     if update is not None and np.shape(update) != (size,):

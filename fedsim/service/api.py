@@ -186,7 +186,7 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         polling.
         """
         state.run(run)
-        return JSONResponse(queries.rounds_of(state.store, run, since, limit))
+        return JSONResponse(queries.read_rounds(state.store, run, since, limit))
 
     @router.get("/runs/{run}/series", responses=MISSING)
     def series(

@@ -34,12 +34,12 @@ class Asset:
         return files(self.package).joinpath(self.path).read_bytes()
 
     @cached_property
-    def packed(self) -> bytes:
+    def gzipped(self) -> bytes:
         """The content compressed with gzip."""
         return gzip.compress(self.content, 6, mtime=0)  # no timestamp, so the output is reproducible
 
     @cached_property
-    def tag(self) -> str:
+    def etag(self) -> str:
         """The ETag, a hash of the content."""
         return f'"{sha256(self.content).hexdigest()[:20]}"'
 
@@ -47,11 +47,11 @@ class Asset:
         """Return the file, compressed if the client accepts gzip, or 304 if the client's copy is current."""
         kind = f"{TYPES[self.path.rpartition('.')[2]]}; charset=utf-8"
         # With `no-cache` the browser revalidates its copy each time, so an upgrade takes effect immediately.
-        headers = {"etag": self.tag, "cache-control": "no-cache", "vary": "accept-encoding"}
-        if self.tag in request.headers.get("if-none-match", ""):
+        headers = {"etag": self.etag, "cache-control": "no-cache", "vary": "accept-encoding"}
+        if self.etag in request.headers.get("if-none-match", ""):
             return Response(status_code=304, headers=headers)
         if "gzip" in request.headers.get("accept-encoding", ""):
-            return Response(self.packed, media_type=kind, headers={**headers, "content-encoding": "gzip"})
+            return Response(self.gzipped, media_type=kind, headers={**headers, "content-encoding": "gzip"})
         return Response(self.content, media_type=kind, headers=headers)
 
 

@@ -54,10 +54,10 @@ FOREIGN: Answers = {403: _declare_response("The run was started by another sende
 
 def declare_json_errors(answers: Answers) -> Answers:
     """Declare errors as JSON for a route whose successful response is text."""
-    return {status: _in_json(declared) for status, declared in answers.items()}
+    return {status: _to_json(declared) for status, declared in answers.items()}
 
 
-def _in_json(declared: dict[str, Any]) -> dict[str, Any]:
+def _to_json(declared: dict[str, Any]) -> dict[str, Any]:
     models = [
         {"$ref": f"#/components/schemas/{model.__name__}"}
         for model in get_args(declared["model"]) or [declared["model"]]

@@ -163,7 +163,7 @@ class AccessMiddleware:
             message = await receive()
             body = message.get("body", b"")
             counted += len(body)  # content-length may be missing, or wrong
-            refusal = _too_large(limit) if counted > limit else _check_body_piece(tally, body)
+            refusal = _build_too_large_response(limit) if counted > limit else _check_body_piece(tally, body)
             if refusal is not None:
                 raise _RefusedError
             return message
@@ -191,7 +191,7 @@ class AccessMiddleware:
         length = headers.get("content-length", "0")
         if not length.isascii() or not length.isdigit():
             return _error_response(400, "content-length is not a number")
-        return _too_large(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
+        return _build_too_large_response(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
 
     async def _login(self, receive: Receive) -> Response:
         body = b""
@@ -199,7 +199,7 @@ class AccessMiddleware:
             message = await receive()
             body += message.get("body", b"")
             if len(body) > self._access.limits.login_bytes:
-                return _too_large(self._access.limits.login_bytes)
+                return _build_too_large_response(self._access.limits.login_bytes)
             if not message.get("more_body"):
                 break
         given = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
@@ -248,7 +248,7 @@ def _check_body_piece(tally: JsonTokenCounter, piece: bytes) -> Response | None:
     return None
 
 
-def _too_large(limit: int) -> Response:
+def _build_too_large_response(limit: int) -> Response:
     return _error_response(413, f"the body is larger than {limit} bytes; send fewer events at once")
 
 

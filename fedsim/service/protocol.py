@@ -7,7 +7,7 @@ from typing import Any
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from fedsim.system.portable import most_files
+from fedsim.system.portable import get_open_file_limit
 
 REQUEST_S = 10.0
 """The time allowed for a request's headers, counted from the connection or from the request's first byte."""
@@ -17,7 +17,7 @@ HEADER_BYTES = 32_768
 
 def connection_limit() -> int:
     """Return the connection limit. Half of the process's file descriptors are reserved for the store."""
-    return max(8, min(1_000, most_files(2_000) // 2))
+    return max(8, min(1_000, get_open_file_limit(2_000) // 2))
 
 
 class TimeoutProtocol(H11Protocol):
@@ -38,14 +38,14 @@ class TimeoutProtocol(H11Protocol):
         every = [one for one in self.connections if isinstance(one, TimeoutProtocol)]
         peer = [one for one in every if one._peer == self._peer]
         # Never empty, because the new connection is waiting.
-        waiting = sorted((one for one in every if one._waits), key=TimeoutProtocol._get_waiting_start)
+        waiting = sorted((one for one in every if one._is_waiting), key=TimeoutProtocol._get_waiting_start)
         most = connection_limit()
         if len(waiting) > most // 2:
-            waiting[0]._hang_up()
+            waiting[0]._close_connection()
         elif len(peer) > most * 3 // 4:
-            next(one for one in waiting if one._peer == self._peer)._hang_up()
+            next(one for one in waiting if one._peer == self._peer)._close_connection()
         elif len(every) > most:
-            waiting[0]._hang_up()
+            waiting[0]._close_connection()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request timeout when the connection closes."""
@@ -65,7 +65,7 @@ class TimeoutProtocol(H11Protocol):
         return self.client[0] if self.client else None
 
     @property
-    def _waits(self) -> bool:
+    def _is_waiting(self) -> bool:
         return self._deadline is not None
 
     def _get_waiting_start(self) -> float:
@@ -73,14 +73,14 @@ class TimeoutProtocol(H11Protocol):
 
     def _await_request(self) -> None:
         if self._deadline is None and not self.transport.is_closing():
-            self._deadline = self.loop.call_later(self.request_s, self._hang_up)
+            self._deadline = self.loop.call_later(self.request_s, self._close_connection)
 
     def _cancel_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
-    def _hang_up(self) -> None:
+    def _close_connection(self) -> None:
         self._cancel_deadline()
         self.connections.discard(self)
         self.transport.abort()

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from sqlalchemy import URL, Connection, func, select
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.address import file_of, hide_password, parse
+from fedsim.metrics.address import get_sqlite_file, hide_password, parse
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.events import Event
 from fedsim.store import schema
@@ -72,7 +72,7 @@ class Store:
         sqlalchemy.exc.DBAPIError : the database is unreachable or locked, or the file is not a database.
         """
         self.url = address if isinstance(address, URL) else parse(address)
-        self._create, self._file = create, file_of(self.url)
+        self._create, self._file = create, get_sqlite_file(self.url)
         if create and self._file is not None:
             self._file.parent.mkdir(parents=True, exist_ok=True)  # the engine's settings depend on this folder
         self._engine = create_store_engine(self.url, busy_s, create)

@@ -13,8 +13,8 @@ from urllib.parse import quote
 from sqlalchemy import URL, Connection, Engine, create_engine, event
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.address import file_of
-from fedsim.system.filesystems import has_shared_locks, mount_of
+from fedsim.metrics.address import get_sqlite_file
+from fedsim.system.filesystems import find_mount, has_shared_locks
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ JournalMode = Literal["wal", "delete"]
 
 def check_setup(url: URL) -> None:
     """Raise ScenarioError for problems that a retry cannot fix: a missing driver or an invalid journal mode."""
-    if file_of(url) is not None:
+    if get_sqlite_file(url) is not None:
         _requested_journal_mode()
     elif find_spec("psycopg") is None:
         raise ScenarioError("metrics.store: PostgreSQL needs the package psycopg: pip install 'psycopg[binary]'")
@@ -40,7 +40,7 @@ def check_setup(url: URL) -> None:
 def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     """Create the SQLAlchemy engine for a store's URL. `busy_s` and `writes` apply to SQLite only."""
     check_setup(url)
-    return _postgres_engine(url) if file_of(url) is None else _sqlite_engine(url, busy_s, writes)
+    return _postgres_engine(url) if get_sqlite_file(url) is None else _sqlite_engine(url, busy_s, writes)
 
 
 def _requested_journal_mode() -> JournalMode | None:
@@ -54,7 +54,7 @@ def _requested_journal_mode() -> JournalMode | None:
 def _sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     file = Path(str(url.database))
     folder = Path(os.path.realpath(file)).parent
-    mount, lockable = mount_of(folder), has_shared_locks(folder)
+    mount, lockable = find_mount(folder), has_shared_locks(folder)
     # WAL keeps its index in shared memory, so all of its users must be on one machine.
     mode = (_requested_journal_mode() or ("delete" if mount.is_network else None)) if lockable else "delete"
     read_only_folder = not writes and not os.access(folder, os.W_OK)

@@ -117,7 +117,7 @@ def read_series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> 
     return found
 
 
-def rounds_of(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
+def read_rounds(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
     """Return up to `limit` rounds after `since`, in order, each with its values by metric name."""
     parts = read_series(store, {(run, metric): since for metric in list_metric_names(store, run)}, limit)
     found: dict[int, dict[str, Any]] = {}

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from sqlalchemy import and_, select, true
 
-from fedsim.metrics.address import file_of
+from fedsim.metrics.address import get_sqlite_file
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.tags import tags_of
+from fedsim.store.tags import read_tags
 
 RUNS = schema.runs.c
 
@@ -67,7 +67,7 @@ def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
     with store.reading() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         together = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
-    tags, home, words = tags_of(store), _find_store_folder(store), (which.text or "").casefold().split()
+    tags, home, words = read_tags(store), _find_store_folder(store), (which.text or "").casefold().split()
     place = _get_study_folder(together, home)
     kept = []
     for row in rows:
@@ -91,7 +91,7 @@ def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
 
 def _find_store_folder(store: Store) -> str:
     """Return the folder of the store's file. Runs directly in that folder belong to no study."""
-    file = file_of(store.url)
+    file = get_sqlite_file(store.url)
     return "" if file is None else str(file.absolute().parent)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from sqlalchemy import URL
 
-from fedsim.metrics.address import file_of, hide_password, parse
+from fedsim.metrics.address import get_sqlite_file, hide_password, parse
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import SpoolingSink
@@ -63,14 +63,14 @@ class DatabaseSink(SpoolingSink):
             try:
                 store, new = self._shared.open_store()
                 if new:
-                    file = file_of(store.url)
+                    file = get_sqlite_file(store.url)
                     self._deliver_others(store.write, None if file is None else file.absolute().parent)
                 store.write(events)
             except BaseException:
                 self._shared.close()
                 raise
 
-    def _let_go(self) -> None:
+    def _close_connection(self) -> None:
         if not self._shared.starts:  # no other run of this process uses the connection
             with self._shared.turn:
                 self._shared.close()
@@ -135,7 +135,7 @@ def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
     Raises BlockingIOError if the run that owns the spool is still running. Errors of the store are passed on.
     """
     waiting = Spool(spool)
-    if not waiting.waiting:
+    if not waiting.has_undelivered_events:
         return 0
     opened = store if isinstance(store, Store) else Store(store)
     try:
@@ -150,15 +150,15 @@ def deliver_home(spool: str | Path) -> None:
     """Write a spool file's events to the SQLite store named in its header. On any error, keep the spool file."""
     try:
         meant = parse(Spool(spool).read_target_address())
-        if file_of(meant) is not None:
-            deliver_spool(spool, str(file_of(meant)))
+        if get_sqlite_file(meant) is not None:
+            deliver_spool(spool, str(get_sqlite_file(meant)))
     except Exception as error:  # for example, a running process has the spool open
         log.debug("%s: %s", spool, error)
 
 
 def _read_file_identity(url: URL) -> tuple[int, ...] | None:
     """Return numbers that change when the store's file or its write-ahead log is replaced; None if the file is gone."""
-    file = file_of(url)
+    file = get_sqlite_file(url)
     if file is None:
         return ()
     try:

@@ -42,7 +42,7 @@ def remove(store: Store, runs: Collection[str], word: str) -> int:
         return connection.execute(delete(schema.tags).where(tags.run.in_(runs), tags.tag == word)).rowcount
 
 
-def tags_of(store: Store) -> dict[str, dict[str, str]]:
+def read_tags(store: Store) -> dict[str, dict[str, str]]:
     """Return {run: {tag: note}} for all tagged runs. An old store without the table of tags has none."""
     found: dict[str, dict[str, str]] = {}
     table = schema.tags

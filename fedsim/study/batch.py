@@ -34,10 +34,10 @@ from fedsim.scenario import (
 from fedsim.scenario.corrected import corrected_results
 from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.loading import providing_objects
-from fedsim.scenario.plugins import list_python_objects, list_unhashable_objects, record_objects, same_objects
+from fedsim.scenario.plugins import list_python_objects, list_unhashable_objects, record_objects, used_same_objects
 from fedsim.scenario.sections import Engine, as_serial, requested_device
-from fedsim.study.cluster.connection import kept_open
-from fedsim.study.earlier import NOT_IN_KEY, earlier_study, likeliest_first, stored_runs
+from fedsim.study.cluster.connection import keeping_session_open
+from fedsim.study.earlier import NOT_IN_KEY, find_earlier_study, list_stored_runs, sort_by_matching_label
 from fedsim.system.files import atomic_write, check_path, remove_temporaries, reporting_disk_errors
 
 if TYPE_CHECKING:
@@ -154,13 +154,13 @@ def summary_in(folder: Path) -> dict[str, Any]:
 def run_key(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
     """Return the short hash at the end of a run folder's name. New scenario keys at their defaults do not change it."""
     settings = plain_value(scenario, later=False)
-    return mapping_key({key: value for key, value in settings.items() if value is not None}, inputs)
+    return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
 
 
-def mapping_key(mapping: Mapping[str, Any], inputs: Sequence[HashedInput] = ()) -> str:
+def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedInput] = ()) -> str:
     """Return a short hash of a scenario's sections, apart from its name and the destination of its metrics.
 
-    >>> mapping_key({"name": "a", "seed": 1}) == mapping_key({"name": "b", "seed": 1})
+    >>> hash_scenario_sections({"name": "a", "seed": 1}) == hash_scenario_sections({"name": "b", "seed": 1})
     True
     """
     kept = {key: value for key, value in mapping.items() if key not in NOT_IN_KEY}
@@ -168,10 +168,10 @@ def mapping_key(mapping: Mapping[str, Any], inputs: Sequence[HashedInput] = ()) 
     return sha256(json.dumps(kept, sort_keys=True).encode()).hexdigest()[:8]
 
 
-def study_folder(
+def lock_study_folder(
     out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, first: Sequence[PlannedRun] | None = None
 ) -> AbstractContextManager[Path]:
-    """Lock the folder of a study, as `batch_folder` does. The default is `runs/<prefix>-<hash of the plan>`.
+    """Lock the folder of a study, as `open_study_folder` does. The default is `runs/<prefix>-<hash of the plan>`.
 
     Input files count by name here, so a study stays in its folder when its data changes. A study that an earlier
     release ran stays in its folder, too. If the study adds runs as it goes, `first` lists the runs it starts with.
@@ -180,8 +180,8 @@ def study_folder(
     name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
     if out is None and not Path("runs", name).exists():
         candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
-        out = earlier_study(candidates, first or plan, grows=first is not None)
-    return batch_folder(out, name)
+        out = find_earlier_study(candidates, first or plan, grows=first is not None)
+    return open_study_folder(out, name)
 
 
 def run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
@@ -198,9 +198,9 @@ def run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
             path, number = parent / f"{name}-{number}", number + 1
         found.append(path)
     missing = [place for place, path in enumerate(found) if not path.exists()]
-    unclaimed = [one for one in stored_runs(parent) if one.is_old and one.folder not in found] if missing else []
+    unclaimed = [one for one in list_stored_runs(parent) if one.is_old and one.folder not in found] if missing else []
     for place in missing:
-        same = (one for one in likeliest_first(unclaimed, plan[place]) if one.can_be_reused(plan[place]))
+        same = (one for one in sort_by_matching_label(unclaimed, plan[place]) if one.can_be_reused(plan[place]))
         if (stored := next(same, None)) is not None:
             found[place] = stored.folder
             unclaimed.remove(stored)
@@ -229,7 +229,7 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     whole = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
     current, *by_name = known_hashes(planned.scenario, planned.inputs)
     same = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
-    if status in GOOD and whole and same and same_objects(summary.get("run"), planned.scenario):
+    if status in GOOD and whole and same and used_same_objects(summary.get("run"), planned.scenario):
         return RunResult(folder, str(status), summary, recognised=True)
     return None
 
@@ -250,13 +250,13 @@ def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: PlannedR
         log.warning("%s: %s", folder, line)
 
 
-def rerun_reasons(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
+def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
     """Return for each run why the latest stored run with the same settings cannot be reused, or an empty string."""
     if not any(
         one.inputs or list_unhashable_objects(one.scenario) or corrected_results(one.scenario, 1) for one in plan
     ):
         return [""] * len(plan)
-    stored = stored_runs(parent)[::-1]
+    stored = list_stored_runs(parent)[::-1]
 
     def previous(planned: PlannedRun) -> FolderNote | None:
         # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
@@ -269,7 +269,7 @@ def rerun_reasons(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
 def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
     if note is None:
         return ""
-    if not same_objects(note.run, planned.scenario):
+    if not used_same_objects(note.run, planned.scenario):
         return f"{', '.join(list_unhashable_objects(planned.scenario))}: has no source file, so it may have changed"
     if note.inputs is None and planned.inputs:
         return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
@@ -279,7 +279,7 @@ def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
 
 
 @contextmanager
-def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
+def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     """Create or reopen a study's folder, and lock it.
 
     Raises
@@ -306,7 +306,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # workers of a study that was just killed may still save
         clean_up_study(path)
         atomic_write(path / STUDY_NOTE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
-        with kept_open():
+        with keeping_session_open():
             yield path
     finally:
         held.release()
@@ -426,7 +426,7 @@ class SequentialRunner:
                 raise
             except (NoCheckpointError, ScenarioError):
                 pass  # nothing to resume, so start from round 1
-        scenario = in_common_store(scenario, folder)
+        scenario = use_shared_store(scenario, folder)
         if folder.is_dir() and not there and [item.name for item in folder.iterdir()] == [LOCK]:
             (folder / LOCK).unlink()  # the run was killed right after it took the lock
         with open_new_run(scenario, out=folder, overwrite=there, inputs=inputs, **common) as session:
@@ -453,12 +453,12 @@ class SequentialRunner:
 def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run in a folder has a readable record and used the same Python objects as `scenario`."""
     try:
-        return same_objects(FolderNote.read(folder).run, scenario)
+        return used_same_objects(FolderNote.read(folder).run, scenario)
     except NOTE_ERRORS:
         return False
 
 
-def in_common_store(scenario: Scenario, folder: Path) -> Scenario:
+def use_shared_store(scenario: Scenario, folder: Path) -> Scenario:
     """Send a run's metrics to the database next to its study's folder, which single runs also use.
 
     The scenario is returned unchanged if it names a database, or if the study already has its own.
@@ -471,7 +471,7 @@ def in_common_store(scenario: Scenario, folder: Path) -> Scenario:
     return replace(scenario, metrics=replace(scenario.metrics, store=str(place / STORE)))
 
 
-def max_hosts(scenarios: Sequence[Scenario]) -> int:
+def estimate_max_hosts(scenarios: Sequence[Scenario]) -> int:
     """Return the largest number of hosts that any run needs, estimated from the scenarios alone."""
 
     def hosts(scenario: Scenario) -> int:

@@ -129,7 +129,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     block: dict[str, Any] = {"name": name, **options}
     if name not in strategies.catalogue() and name in corrections.catalogue():
         block = {"name": "fedavg", "correction": block}
-    scenario = _first_that_fits(block, folder)
+    scenario = _choose_test_scenario(block, folder)
     rule = scenario.strategy
     if isinstance(rule, Stock):
         from fedsim.strategies.flower import shipped
@@ -138,7 +138,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     if not isinstance(rule, Rule):
         what = "has no server model" if rule.rule is None else "has several server models"
         raise ScenarioError(f"{name}: {what}; only strategies with exactly one server model can be checked")
-    return "rule", rule, (*LAWS, *CLAIMED, partial_named(resumes_identically, scenario))
+    return "rule", rule, (*LAWS, *CLAIMED, bind_check(check_resume, scenario))
 
 
 def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
@@ -182,7 +182,7 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
     """Return a function that creates the user's Flower strategy."""
     if not isinstance(plugin_ref.target, type):
         raise ScenarioError(
-            f"{plugin_ref.place}: {plugin_ref.name} is an object, but the checks need new ones; name its class"
+            f"{plugin_ref.location}: {plugin_ref.name} is an object, but the checks need new ones; name its class"
         )
     from fedsim.strategies.flower.shipped import ALONE
 
@@ -199,7 +199,9 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
         with silenced_flower_log():
             made()
     except Exception as error:
-        raise ScenarioError(f"{plugin_ref.text}: {plugin_ref.place}: cannot be made: {format_error(error)}") from error
+        raise ScenarioError(
+            f"{plugin_ref.text}: {plugin_ref.location}: cannot be made: {format_error(error)}"
+        ) from error
     return made
 
 
@@ -212,7 +214,7 @@ def _read(mapping: Mapping[str, Any], folder: str) -> Scenario:
         raise (ScenarioError(problems) if problems else error) from None
 
 
-def _first_that_fits(block: Mapping[str, Any], folder: str) -> Scenario:
+def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
     refused: list[ScenarioError] = []
     for other in SURROUNDINGS:
         try:
@@ -256,7 +258,7 @@ def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
     )
 
 
-def resumes_identically(scenario: Scenario, _: Rule) -> Verdict:
+def check_resume(scenario: Scenario, _: Rule) -> Verdict:
     """*engine*: a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
     import tempfile
     from pathlib import Path
@@ -271,7 +273,7 @@ def resumes_identically(scenario: Scenario, _: Rule) -> Verdict:
     return Verdict("engine", not found.differences, " ".join(str(found).split()))
 
 
-def partial_named(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Law:
+def bind_check(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Law:
     """Bind a check to a scenario, keeping its docstring."""
 
     def bound(rule: Any) -> Verdict:

@@ -23,17 +23,17 @@ from fedsim.study.batch import (
     PlannedRun,
     RunJob,
     SequentialRunner,
+    estimate_max_hosts,
+    explain_reruns,
     find_finished_run,
-    mapping_key,
-    max_hosts,
-    rerun_reasons,
+    hash_scenario_sections,
+    lock_study_folder,
     run_folders,
-    study_folder,
 )
 from fedsim.study.search.goals import require_metric
 from fedsim.study.search.tuning import Asked, build_tuning_grid, run_grid
 from fedsim.study.seeds import seed_numbers
-from fedsim.study.strategies import all_problems, explicit_keys, get_compared_entries, with_strategy
+from fedsim.study.strategies import explicit_keys, get_compared_entries, merge_errors, with_strategy
 from fedsim.study.workers import build_in_worker, run_all
 from fedsim.system.signals import StopSignals, get_stop_signals
 
@@ -103,9 +103,9 @@ def compare(
     plan = _plan_runs(ready, held, numbers)
     grid_runs = None if cells is None else [one for _, one in cells.plan]
     all_runs = [*(one for _, one in plan), *(grid_runs or ())]
-    home = study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
+    home = lock_study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
     signals = signals or get_stop_signals()
-    with home as folder, SequentialRunner(signals, max_hosts(list(ready.values()))) as batch:
+    with home as folder, SequentialRunner(signals, estimate_max_hosts(list(ready.values()))) as batch:
         tuning = None
         if cells is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}
@@ -120,7 +120,7 @@ def compare(
         jobs = {place: RunJob.from_planned_run(runs[place], folders[place], anew=overwrite) for place in left}
         if jobs and not build_in_worker(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
             _build_all(batch, numbers[0], ready, held)
-        why = rerun_reasons(folder, runs)
+        why = explain_reruns(folder, runs)
         ended: dict[int, ComparedRun] = {}
         to_report = iter(range(len(plan)))
         waiting = next(to_report)
@@ -237,7 +237,7 @@ def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> 
     whole = to_mapping(scenario)
     whole["task"] = {"loss": (whole.get("task") or {}).get("loss")}  # extra metrics do not affect training
     return {
-        key: mapping_key(
+        key: hash_scenario_sections(
             {key: whole.get(key)}, [one for one in inputs if one.key[0] == key and one.key[:2] != ("task", "metrics")]
         )
         for key in SHARED
@@ -252,7 +252,7 @@ def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, 
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
-        raise all_problems(errors)
+        raise merge_errors(errors)
     return ready
 
 
@@ -271,7 +271,7 @@ def _build_all(
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
-        raise all_problems(errors)
+        raise merge_errors(errors)
 
 
 def _assert_same_schedules(entries: Sequence[ComparedRun]) -> None:

@@ -81,7 +81,7 @@ class StoredRun:
         )
 
 
-def stored_runs(parent: Path) -> list[StoredRun]:
+def list_stored_runs(parent: Path) -> list[StoredRun]:
     """Return the runs in a study's folder, oldest first. Damaged runs are left out.
 
     Raises
@@ -95,14 +95,14 @@ def stored_runs(parent: Path) -> list[StoredRun]:
     return found
 
 
-def likeliest_first(stored: Sequence[StoredRun], planned: PlannedRun) -> Iterator[StoredRun]:
+def sort_by_matching_label(stored: Sequence[StoredRun], planned: PlannedRun) -> Iterator[StoredRun]:
     """Yield the runs with the planned label first, so that a search usually ends after one comparison."""
     label = f"{slug(planned.words)}-"
     yield from (one for one in stored if one.folder.name.startswith(label))
     yield from (one for one in stored if not one.folder.name.startswith(label))
 
 
-def earlier_study(candidates: Iterable[Path], plan: Sequence[PlannedRun], *, grows: bool = False) -> Path | None:
+def find_earlier_study(candidates: Iterable[Path], plan: Sequence[PlannedRun], *, grows: bool = False) -> Path | None:
     """Return the folder in which an earlier release ran the same study, or None.
 
     Parameters
@@ -112,10 +112,12 @@ def earlier_study(candidates: Iterable[Path], plan: Sequence[PlannedRun], *, gro
     grows : whether the study adds runs to `plan` as it goes, as a search does.
     """
     for folder in sorted(candidates):
-        stored = [*stored_runs(folder), *stored_runs(folder / "tuning")]
+        stored = [*list_stored_runs(folder), *list_stored_runs(folder / "tuning")]
         if not any(one.is_old for one in stored):
             continue
-        found = [next((one for one in likeliest_first(stored, run) if one.has_settings(run)), None) for run in plan]
+        found = [
+            next((one for one in sort_by_matching_label(stored, run) if one.has_settings(run)), None) for run in plan
+        ]
         matched = {one.folder for one in found if one is not None}
         has_others = len(matched) < len(stored)
         if all(found) and (grows or not has_others):

@@ -35,7 +35,7 @@ from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver_spool
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.study.axes import refine_axis
-from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, run_folders, run_key, study_folder
+from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, lock_study_folder, run_folders, run_key
 from fedsim.study.strategies import Blocks, get_compared_entries, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
 from fedsim.system.signals import StopSignals, get_stop_signals
@@ -152,7 +152,7 @@ def phase(
         for (column, row), world in worlds.items()
         for seed in seeds
     ]
-    with study_folder(out, f"phase-{slug(scenario.name)}", plan, first=plan) as folder:
+    with lock_study_folder(out, f"phase-{slug(scenario.name)}", plan, first=plan) as folder:
         runs = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), say)
         ended = runs.run_all(plan, "trajectories")
         named = dict(zip(rules, build_tags(list(rules.values())), strict=True))

@@ -13,7 +13,7 @@ from statistics import median
 from fedsim.core import CapacityError
 from fedsim.core.state import flatten
 from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.run.capacity import HEADROOM, format_bytes, memory_need
+from fedsim.engine.run.capacity import HEADROOM, estimate_client_state, format_bytes
 from fedsim.engine.run.run import execute
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
@@ -136,7 +136,7 @@ def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
         # Ray's object store takes 30% of RAM, limited by the available shared memory.
         free["object store"] = min(free_shared(), int(0.3 * free["ram"]))
-    cohorts = expected_cohorts(experiment)
+    cohorts = estimate_cohort_sizes(experiment)
     made = RunEstimate(
         scenario=scenario,
         num_clients=experiment.population.num_clients,
@@ -149,7 +149,7 @@ def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     return replace(made, speed=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else made
 
 
-def expected_cohorts(experiment: Experiment) -> CohortSizes:
+def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
     """Summarize the participation schedule, ignoring clients lost to deadlines or crashes."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
     if experiment.scenario.buffered is not None:
@@ -194,7 +194,7 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
     """Yield the run's resource needs beyond what is already loaded (the data, the model and this process)."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
-    rule, need = scenario.strategy, memory_need(experiment, Path.cwd())
+    rule, need = scenario.strategy, estimate_client_state(experiment, Path.cwd())
     if rule.rule is not None:
         state = flatten(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
         yield ResourceRequirement(

@@ -28,7 +28,7 @@ from fedsim.scenario.tree import MappingNode, SourceLocation, find_nearest_node,
 from fedsim.study.compare import compare
 from fedsim.study.seeds import seed_numbers
 from fedsim.study.strategies import get_compared_entries
-from fedsim.system.portable import cores_here
+from fedsim.system.portable import count_usable_cores
 from fedsim.system.signals import StopSignals
 
 
@@ -179,7 +179,7 @@ def reproduce(
         changed=tuple(changed),
         data=data_hashes(scenario, found),
         hours=kept + trained / 3600,
-        cores=min(parallel or 10**6, cores_here()),
+        cores=min(parallel or 10**6, count_usable_cores()),
     )
     write(result)
     return result

@@ -14,11 +14,11 @@ from dataclasses import MISSING, fields, replace
 from typing import Any
 
 from fedsim.core import Problem, Rule, ScenarioError
-from fedsim.core.config.plain import in_short, plain_value
+from fedsim.core.config.plain import format_short_value, plain_value
 from fedsim.scenario import OF_A_STUDY, Scenario, Variant, as_plain, from_dict, load, override, plain_text, to_mapping
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.tree import to_plain_value
-from fedsim.scenario.types import keys_of
+from fedsim.scenario.types import get_config_keys
 from fedsim.strategies import catalogue
 from fedsim.strategies.plugin import EXTENSION_POINT
 from fedsim.strategies.stock import Stock
@@ -118,7 +118,7 @@ def as_override(strategies: Blocks) -> str:
 
 def _reject_unknown(name: str, options: Iterable[str]) -> None:
     """Reject an unknown strategy name whose options are scenario keys. It would otherwise be read as a variant."""
-    beside = any(key.partition(".")[0] in keys_of(Scenario) for key in options)
+    beside = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
     if beside and name not in catalogue() and not EXTENSION_POINT.is_plugin_name(name):
         hint = f"; {stock}" if (stock := Stock.suggest_usage(name)) else did_you_mean(name, catalogue())
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
@@ -190,7 +190,7 @@ def parse_variant(text: str) -> AskedVariant:
         found[key.strip()] = plain_text(value)
     if not found["name"] or len(found) == 1:
         raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., for instance 'x10:client.lr=0.05'")
-    known = keys_of(Scenario)
+    known = get_config_keys(Scenario)
     if found["name"] not in catalogue() and not EXTENSION_POINT.is_plugin_name(found["name"]):
         sections = [key.partition(".")[0] for key in found if key != "name"]
         # Without this check, the entry would be reported as a strategy with a misspelled name.
@@ -254,7 +254,10 @@ def build_label(rule: Any, without: Container[str] = ()) -> str:
     ('fedstale:beta=0.3:on_empty=skip', 'fedstale:correction=scaffold')
     """
     return ":".join(
-        [str(rule.name), *(f"{key}={in_short(value)}" for key, value in _label_options(rule) if key not in without)]
+        [
+            str(rule.name),
+            *(f"{key}={format_short_value(value)}" for key, value in _label_options(rule) if key not in without),
+        ]
     )
 
 
@@ -328,7 +331,7 @@ def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
         raise ScenarioError([replace(problem, file=f"--strategies {name}") for problem in error.problems]) from None
 
 
-def all_problems(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
+def merge_errors(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
     """Merge the errors of several strategies into one error that lists each problem once."""
 
     def problems() -> Iterator[Problem]:

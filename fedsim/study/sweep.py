@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, rerun_reasons, run_folders, study_folder
+from fedsim.study.batch import PlannedRun, RunJob, explain_reruns, find_finished_run, lock_study_folder, run_folders
 from fedsim.study.search.trials import Proposed, Trials, TrialScorer, generate_trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
@@ -42,7 +42,7 @@ class GridPoint:
     outcome: RunResult | None = None
 
     @property
-    def words(self) -> str:
+    def settings_text(self) -> str:
         """The swept values as text, such as `strategy.beta=0.5, seed=1`."""
         return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
 
@@ -72,7 +72,7 @@ class Sweep:
     @property
     def best(self) -> dict[str, Any] | None:
         """The values of a search's best trial. None for a grid, or if no trial finished."""
-        number = None if self.judge is None else self.judge.best
+        number = None if self.judge is None else self.judge.best_trial
         found = next((point.values for point in self.points if point.values.get("trial") == number), None)
         return (
             None if number is None or found is None else {k: v for k, v in found.items() if k not in ("trial", "seed")}
@@ -105,7 +105,7 @@ class Sweep:
         The metrics of a pruned trial are not comparable with those of finished trials.
         """
         found = None if self.judge is None else self.judge.trials.get(trial)
-        return "not judged" if found is None else found.how
+        return "not judged" if found is None else found.status
 
     def __repr__(self) -> str:
         axes = ", ".join(dict.fromkeys(key for point in self.points for key in point.values))
@@ -173,7 +173,7 @@ def sweep(
     plan = [PlannedRun.from_scenario(_format_values(values), one) for values, one in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []
-    with study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
+    with lock_study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
         how = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), tell, say)
         try:
             with suppress(StopIteration):
@@ -203,7 +203,7 @@ class _RunOptions:
 def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
     """Execute a batch's unfinished runs. All are appended to `points` first, and updated there as they finish."""
     plan = [PlannedRun.from_scenario(_format_values(values), one) for values, one in batch]
-    start, folders, why = len(points), run_folders(how.folder, plan), rerun_reasons(how.folder, plan)
+    start, folders, why = len(points), run_folders(how.folder, plan), explain_reruns(how.folder, plan)
     for (values, _), one, path in zip(batch, plan, folders, strict=True):
         points.append(GridPoint(values, one.scenario, path, None if how.overwrite else find_finished_run(path, one)))
     if how.tell is not None:

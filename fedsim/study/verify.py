@@ -23,13 +23,13 @@ from fedsim.core.formats import NewerFormatError
 from fedsim.core.state import OUTLINE
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import VerifiedCheckpoint
-from fedsim.engine.checkpoint.place import checkpoints_of
+from fedsim.engine.checkpoint.place import locate_checkpoints
 from fedsim.engine.experiment import build
-from fedsim.engine.run.checksums import checksums_apply, find_damage
+from fedsim.engine.run.checksums import are_checksums_current, find_damage
 from fedsim.engine.run.folder import CLIENTS, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_previous_run
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import RunSession
-from fedsim.metrics.registry import metric_of
+from fedsim.metrics.registry import get_metric_definition
 from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Checkpoint, Scenario
@@ -111,7 +111,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
         if not files or isinstance(error, NewerFormatError):
             raise
         return VerificationResult(None, None, (), (*files, f"cannot be trained again: {error}"))
-    looked = ("files",) if checksums_apply(folder, read_summary(folder)) else ()
+    looked = ("files",) if are_checksums_current(folder, read_summary(folder)) else ()
     return replace(found, compared=(*looked, *found.compared), differences=(*files, *found.differences))
 
 
@@ -169,7 +169,7 @@ def _find_known_states(
     found = {0: KnownState(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
         found[summary["rounds"]] = KnownState(summary["rounds"], None, summary["params_sha256"])
-    for place in checkpoint.list_checkpoints(checkpoints_of(scenario, folder, run)):
+    for place in checkpoint.list_checkpoints(locate_checkpoints(scenario, folder, run)):
         try:
             saved = checkpoint.check(place, run, hash)
         except NoCheckpointError as error:
@@ -256,7 +256,7 @@ def _diff_rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) 
         left, right = one.get(str(round), {}), other.get(str(round), {})
         # An old run lacks the columns that were added since.
         names = left if is_old and left else {**left, **right}
-        for name in (name for name in names if (metric := metric_of(name)) and metric.reproducible):
+        for name in (name for name in names if (metric := get_metric_definition(name)) and metric.reproducible):
             values = left.get(name, ""), right.get(name, "")
             if values[0] != values[1] and not (is_old and name == "dp_epsilon" and _is_looser_bound(*values)):
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"

@@ -29,13 +29,13 @@ from fedsim.study.batch import (
     PlannedRun,
     RunJob,
     SequentialRunner,
-    max_hosts,
+    estimate_max_hosts,
     summary_in,
 )
 from fedsim.study.cluster.connection import disconnect
 from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, count_worker_processes, start
 from fedsim.study.lanes import group_into_streams, run_together
-from fedsim.system.portable import cores_here
+from fedsim.system.portable import count_usable_cores
 from fedsim.system.remote_folder import CheckpointURL, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 
@@ -56,7 +56,7 @@ def run_jobs(
 
     Raises Stopped after a signal, when all workers have ended.
     """
-    hosts = max_hosts([job.scenario for group in groups for job in group.values()])
+    hosts = estimate_max_hosts([job.scenario for group in groups for job in group.values()])
     count = min(parallel, len(groups))
     workers = [_Worker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
@@ -65,7 +65,7 @@ def run_jobs(
             for worker in workers:
                 worker.send_jobs(waiting.popleft())
             _load(load, signals)
-            while any(worker.busy for worker in workers):
+            while any(worker.is_busy for worker in workers):
                 for worker in _wait_for_worker(workers):
                     with signals.deferring():  # do not lose finished results to an interrupt
                         ended, lost = worker.collect_results()
@@ -74,7 +74,7 @@ def run_jobs(
                         # Retry the lost jobs one by one, so that only the job that caused the crash fails.
                         waiting.extend({place: job} for place, job in lost.items())
                 for worker in workers:
-                    if not worker.busy and waiting:
+                    if not worker.is_busy and waiting:
                         worker.send_jobs(waiting.popleft())
     finally:
         for worker in workers:  # signal all workers before waiting for any, so that they save concurrently
@@ -126,12 +126,12 @@ def run_all(
     disconnect()
     places = list(jobs)
     bound = any(list_python_objects(job.scenario) for job in jobs.values())
-    batch = SequentialRunner(signals, max_hosts([job.scenario for job in jobs.values()]))
+    batch = SequentialRunner(signals, estimate_max_hosts([job.scenario for job in jobs.values()]))
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
     if parallel is None and not bound and _has_expensive_rounds([*jobs.values()], batch, here=here):
-        parallel = cores_here()
+        parallel = count_usable_cores()
     found = group_into_streams([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
     groups = [{places[number]: jobs[places[number]] for number in group} for group in found.groups]
     if say is not None and len(jobs) > 1:
@@ -215,7 +215,7 @@ def _has_expensive_rounds(jobs: Sequence[RunJob], batch: SequentialRunner, *, he
     if not here and any(job.inputs for job in jobs):
         return True  # user files could crash this process, and a second worker adds little cost
     from fedsim.engine.experiment import build
-    from fedsim.engine.run.auto_engine import training_s
+    from fedsim.engine.run.auto_engine import estimate_training_seconds
 
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)
@@ -223,14 +223,14 @@ def _has_expensive_rounds(jobs: Sequence[RunJob], batch: SequentialRunner, *, he
         build(job.scenario, batch.load_data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first)
     )
     try:
-        return any(len(jobs) * training_s(one) > WORTH_S for one in built)
+        return any(len(jobs) * estimate_training_seconds(one) > WORTH_S for one in built)
     except Exception:  # the run itself will hit this error and report it
         return False
 
 
 def _wait_for_worker(workers: Sequence[_Worker]) -> list[_Worker]:
     """Wait until a busy worker has answered or died."""
-    busy = [worker for worker in workers if worker.busy]
+    busy = [worker for worker in workers if worker.is_busy]
     answers = wait([worker.connection for worker in busy])
     return [worker for worker in busy if worker.connection in answers]
 
@@ -247,7 +247,7 @@ class _Worker:
         self.connection: Any = None
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         return bool(self._jobs)
 
     def send_jobs(self, jobs: Numbered) -> None:
@@ -301,7 +301,7 @@ class _Worker:
         """Let an idle process end, and ask a busy one to save its run and end."""
         if self._process is None:
             return
-        if self.busy:
+        if self.is_busy:
             self._process.terminate()
         self.connection.close()  # an idle worker exits when it reads EOF
 

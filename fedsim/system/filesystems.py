@@ -40,7 +40,7 @@ class Mount(NamedTuple):
         return self.type in NETWORK_TYPES or (self.type.startswith("fuse") and self.type not in LOCAL_FUSE_TYPES)
 
 
-def mount_of(path: Path) -> Mount:
+def find_mount(path: Path) -> Mount:
     """Return the file system that holds `path`, after following symbolic links. The path need not exist."""
     real = Path(os.path.realpath(path))
     above = [mount for mount in _list_mounts() if real.is_relative_to(mount.point)]
@@ -51,7 +51,7 @@ def mount_of(path: Path) -> Mount:
 @lru_cache(maxsize=64)
 def has_shared_locks(folder: Path) -> bool:
     """Return whether a lock on a file in `folder` excludes every other process, on all machines."""
-    if mount_of(folder).options & LOCAL_LOCK_OPTIONS:
+    if find_mount(folder).options & LOCAL_LOCK_OPTIONS:
         return False
     try:
         with tempfile.TemporaryFile(dir=folder) as probe:

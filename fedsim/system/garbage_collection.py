@@ -50,7 +50,7 @@ class GarbageCounter:
             self.nbytes = 0
 
 
-def leave_to_the_system() -> None:
+def skip_final_collection() -> None:
     """Skip the final garbage collections of a process that is about to exit.
 
     They are not skipped while a file is open for writing, because user code may rely on them to flush it. Objects in

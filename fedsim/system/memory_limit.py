@@ -21,10 +21,10 @@ def _collect_memory_limits() -> Iterator[tuple[int, str]]:
         yield limit, "the limit of the container or job"
 
 
-def allocation_failed(error: BaseException) -> bool:
+def is_allocation_error(error: BaseException) -> bool:
     """Return whether an error means that Python, NumPy or PyTorch could not allocate main memory.
 
-    >>> allocation_failed(MemoryError()), allocation_failed(RuntimeError("shapes do not match"))
+    >>> is_allocation_error(MemoryError()), is_allocation_error(RuntimeError("shapes do not match"))
     (True, False)
     """
     # PyTorch's CPU allocator raises a plain RuntimeError.
@@ -32,7 +32,7 @@ def allocation_failed(error: BaseException) -> bool:
     return isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and any(s in str(error) for s in signs))
 
 
-def out_of_memory() -> str:
+def describe_allocation_error() -> str:
     """Return the message for a failed allocation."""
     limit, name = memory_limit()
     return (

@@ -23,7 +23,7 @@ STYLE: dict[Any, Any] = {
 }
 
 
-def plain_ticks(axis: Any) -> None:
+def set_plain_log_ticks(axis: Any) -> None:
     """Label a logarithmic axis with plain numbers. Its default labels are TeX, which `STYLE` does not render."""
 
     def between(value: float, _: int) -> str:

@@ -60,7 +60,7 @@ def _warn_without_locks(reason: str | None) -> None:
     )
 
 
-def most_files(usual: int) -> int:
+def get_open_file_limit(usual: int) -> int:
     """Return the limit on open files, or `usual` if there is no limit or it cannot be queried."""
     if not HAS_LOCKS:
         return usual
@@ -91,7 +91,7 @@ def writes_files() -> bool:
     return False
 
 
-def own_peak() -> int:
+def read_own_peak_memory() -> int:
     """Return the peak resident memory of this process in bytes, or 0 if the platform does not report it."""
     if not HAS_LOCKS:
         return 0
@@ -142,7 +142,7 @@ def release_freed_memory() -> None:
         trim(0)
 
 
-def cores_here() -> int:
+def count_usable_cores() -> int:
     """Return how many cores this process may use: its CPU affinity, limited by its cgroup's quota (rounded up)."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     quota = cgroup.cpu_limit(PROC)
@@ -160,7 +160,7 @@ def get_processor_name() -> str:
         return platform.processor()
 
 
-def kills_for_memory() -> int:
+def count_oom_kills() -> int:
     """Return a counter that rises whenever the out-of-memory killer ends a process. Always 0 outside Linux."""
     count = 0
     for place in (PROC / "vmstat", Path("/sys/fs/cgroup/memory.events")):
@@ -200,7 +200,7 @@ def _read_parent_pid(process: str) -> int:
         return 0  # the process has just ended
 
 
-def peak_of(process: int) -> int:
+def read_peak_memory(process: int) -> int:
     """Return the peak resident memory of a process in bytes, or 0 if it has ended.
 
     Without /proc, only this process's peak is known. For other processes, the current size is returned.
@@ -212,12 +212,12 @@ def peak_of(process: int) -> int:
             return 0
         return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), 0)
     if process == os.getpid():
-        return own_peak()
+        return read_own_peak_memory()
     found = _query_process(process, "memory_info")
     return 0 if found is None else int(found.rss)
 
 
-def command_of(process: int) -> str:
+def read_command_line(process: int) -> str:
     """Return the command line or title of a process, or an empty string if it has ended."""
     if _has_proc():
         try:

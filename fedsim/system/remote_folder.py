@@ -117,7 +117,7 @@ class CheckpointURL:
 
     def upload(self, folder: Path) -> Digests:
         """Upload the files of a local folder, and return their digests."""
-        digests = digests_of(folder)
+        digests = hash_files(folder)
         for name in digests:
             self.put(folder / name, name)
         return digests
@@ -162,7 +162,7 @@ def _make_folder(files: Any, root: str) -> None:
         files.makedirs(root, exist_ok=True)
 
 
-def digests_of(folder: Path) -> Digests:
+def hash_files(folder: Path) -> Digests:
     """Return the SHA-256 digest and the size of every file in a folder."""
     found: Digests = {}
     for path in sorted(folder.iterdir()):

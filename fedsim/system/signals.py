@@ -89,7 +89,7 @@ class StopSignals:
                     signal.signal(number, handler)
                 self._before, sys.unraisablehook = {}, self._hook
 
-    def listen_again(self) -> None:
+    def reinstall_handlers(self) -> None:
         """Reinstall the handlers after a library has replaced them."""
         if threading.current_thread() is threading.main_thread():
             for number in self._before:
@@ -107,9 +107,9 @@ class StopSignals:
         finally:
             self._depth -= 1
             if self._depth == 0:
-                self.let_through()
+                self.raise_deferred_signal()
 
-    def let_through(self) -> None:
+    def raise_deferred_signal(self) -> None:
         """Raise a deferred signal now. Call this inside a `deferring` block at a point where stopping is safe."""
         if self._held_back and self._received is not None:
             self._held_back = False

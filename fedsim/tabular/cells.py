@@ -19,9 +19,9 @@ from fedsim.tabular.errors import ReadError
 from fedsim.tabular.header import (
     SAMPLE_ROWS,
     TableHeader,
+    build_given_header,
     drop_trailing_empty,
     find_header,
-    given_header,
     is_comment,
     name_key,
 )
@@ -146,7 +146,7 @@ def read_cells(
         sample: list[Record] = []
         with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
             sample.extend(islice(candidate.records(), SAMPLE_ROWS))
-        header = given_header(sample, dialect.columns) if dialect.columns else find_header(sample, expected)
+        header = build_given_header(sample, dialect.columns) if dialect.columns else find_header(sample, expected)
         if header is None:
             next(candidate.records(), None)  # If an error cut the sample short, this raises it.
         else:
@@ -166,7 +166,7 @@ def read_cells(
         header = replace(header, names=("", *written))
     rows: Iterable[Record] = islice(candidate.records(), header.start, None)
     is_json = candidate.delimiter is None and candidate.sheet is None
-    rows = _data_rows(rows, written, len(header.names), has_comments=not is_json)  # JSON's are already skipped.
+    rows = _iterate_data_rows(rows, written, len(header.names), has_comments=not is_json)  # JSON's are already skipped.
     return _collect(path, header, candidate, rows)
 
 
@@ -176,7 +176,9 @@ def _has_row_names(sample: Sequence[Record], width: int) -> bool:
     return is_wider and len({cells[0] for cells in rows}) == len(rows)
 
 
-def _data_rows(records: Iterable[Record], names: Sequence[str], width: int, *, has_comments: bool) -> Iterator[Record]:
+def _iterate_data_rows(
+    records: Iterable[Record], names: Sequence[str], width: int, *, has_comments: bool
+) -> Iterator[Record]:
     keys = list(map(name_key, drop_trailing_empty(list(names))))
     first_name = names[0].casefold()
     for line, cells in records:

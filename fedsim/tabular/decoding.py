@@ -41,11 +41,11 @@ def read_bytes(path: Path) -> bytes:
         content = _decompress(path.read_bytes())
         if content[257:265] in (b"ustar\x0000", b"ustar  \x00"):
             with tarfile.open(fileobj=io.BytesIO(content)) as tar:
-                member = tar.extractfile(_only_member(path, [one.name for one in tar if one.isfile()]))
+                member = tar.extractfile(_get_only_member(path, [one.name for one in tar if one.isfile()]))
                 return member.read() if member else b""
         if content.startswith(b"PK\x03\x04") and not is_workbook(content):
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
-                return archive.read(_only_member(path, [name for name in archive.namelist() if name[-1:] != "/"]))
+                return archive.read(_get_only_member(path, [name for name in archive.namelist() if name[-1:] != "/"]))
     except (*_DAMAGED, tarfile.TarError) as error:
         raise ReadError(path, f"cannot be read: {getattr(error, 'strerror', None) or error}") from None
     return content
@@ -70,7 +70,7 @@ def _decompress(content: bytes) -> bytes:
     return content
 
 
-def _only_member(path: Path, names: list[str]) -> str:
+def _get_only_member(path: Path, names: list[str]) -> str:
     files = [name for name in names if not Path(name).name.startswith(".")]  # macOS adds hidden files.
     if len(files) != 1:
         raise ReadError(path, f"the archive holds {len(files)} files; extract the one that fedsim should read")

@@ -107,7 +107,7 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     return _build_header(sample, *next(full, rows[0]), is_match=False)
 
 
-def given_header(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
+def build_given_header(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
     """Return the header of a file whose column names are given. Rows with a single cell at its top are titles."""
     rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:

@@ -53,10 +53,10 @@ class NumericColumn:
     mark: DecimalMark = "point"
 
 
-def plain_number(cell: str, mark: DecimalMark) -> str | None:
+def normalize_number(cell: str, mark: DecimalMark) -> str | None:
     """Return a cell in the form that `float` reads: "nan" for a missing value, and None for text.
 
-    >>> plain_number("1.234,5", "comma"), plain_number("1.234,5", "point"), plain_number(" ? ", "point")
+    >>> normalize_number("1.234,5", "comma"), normalize_number("1.234,5", "point"), normalize_number(" ? ", "point")
     ('1234.5', None, 'nan')
     """
     if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
@@ -127,10 +127,10 @@ def _parse_candidate_readings(cells: Sequence[str]) -> list[NumericColumn]:
     if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
         with suppress(ValueError):
             return [_read_simple(cells, "comma" if "," in joined else "point", joined)]
-    point = _read(cells, "point")
+    point = _parse_numbers(cells, "point")
     if "," not in joined and "." not in joined:
         return [point]
-    comma = _read(cells, "comma")
+    comma = _parse_numbers(cells, "comma")
     as_point, as_comma = point.is_text.sum(), comma.is_text.sum()
     if as_point == as_comma <= len(cells) / 2 and _find_differences(point.values, comma.values).any():
         return [point, comma]
@@ -152,8 +152,8 @@ def _read_simple(cells: Sequence[str], mark: DecimalMark, joined: str) -> Numeri
     return NumericColumn(values, np.zeros(len(cells), bool), mark)
 
 
-def _read(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
-    parse = lru_cache(maxsize=4096)(partial(plain_number, mark=mark))  # Text columns repeat their values.
+def _parse_numbers(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
+    parse = lru_cache(maxsize=4096)(partial(normalize_number, mark=mark))  # Text columns repeat their values.
     plain = list(map(parse, cells))
     values = np.array([one or "nan" for one in plain], np.float64)
     return NumericColumn(values, np.array([one is None for one in plain], bool), mark)
@@ -164,4 +164,4 @@ def _detect_decimal_mark(cells: Sequence[str]) -> DecimalMark | None:
     readings = _parse_candidate_readings([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]
     shows = len(readings) == 1 and len(only.values) and not only.is_text.any()
-    return only.mark if shows and not _read(cells[:1000], only.mark).is_text.any() else None
+    return only.mark if shows and not _parse_numbers(cells[:1000], only.mark).is_text.any() else None

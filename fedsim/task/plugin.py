@@ -30,7 +30,7 @@ from fedsim.plugins.extension_point import (
     PluginOption,
     build_mismatch_error,
     build_plugin_config,
-    options_of,
+    read_plugin_options,
 )
 from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
@@ -135,10 +135,10 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         "name": property(lambda self: name),
     }
     if all(callable(getattr(whose, name, None)) for name in ("update", "compute", "reset")):
-        options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
+        options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
         methods |= _build_torchmetrics_methods(plugin_ref)
     elif all(callable(getattr(whose, name, None)) for name in ("measure", "value")):
-        options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
+        options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
         methods |= _build_accumulator_methods(plugin_ref, whose)
     else:
         call, options = _make_function_factory(extension_point, plugin_ref)
@@ -194,7 +194,7 @@ def _make_function_factory(
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
             raise build_mismatch_error(extension_point, plugin_ref)
-        options, _ = options_of(extension_point, plugin_ref)
+        options, _ = read_plugin_options(extension_point, plugin_ref)
         return lambda self: target(**self.options()), options
     if not callable(target):
         raise build_mismatch_error(extension_point, plugin_ref)
@@ -206,7 +206,7 @@ def _make_function_factory(
         raise build_mismatch_error(extension_point, plugin_ref, "must take two arguments, the outputs and the targets")
     if not inspect.isroutine(target):  # an object that can be called
         return lambda self: target, ()
-    options, _ = options_of(extension_point, plugin_ref, without=names)
+    options, _ = read_plugin_options(extension_point, plugin_ref, without=names)
     return lambda self: lambda output, y: target(output, y, **self.options()), options
 
 
@@ -228,7 +228,7 @@ def _to_per_example_losses(plugin_ref: PluginRef, found: Any, count: int) -> Ten
     if not isinstance(found, torch.Tensor) or found.shape != (count,):
         got = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, torch.Tensor) else type(found).__name__
         text = f"must return one value per example, shape ({count},); got {got}"
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
     return found
 
 

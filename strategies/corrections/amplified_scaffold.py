@@ -32,7 +32,7 @@ from annotated_types import Ge
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
 from fedsim.core.sums import LinearSum, Sums, Vector
-from fedsim.strategies.corrections.scaffold import raw_gradients, sgd_only
+from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd, compute_mean_gradients
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class AmplifiedScaffold(Correction):
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
         """Require SGD, because the control variates are computed from the SGD update."""
-        yield from sgd_only(setting, self.name)
+        yield from check_optimizer_is_sgd(setting, self.name)
 
     def exact(self) -> bool:
         """Return True for a positive factor: like SCAFFOLD, the method then converges to the optimum on quadratics."""
@@ -93,7 +93,7 @@ class AmplifiedScaffold(Correction):
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Store c_i and the running mean of the uncorrected gradients in this period."""
         control, before = self._get_control_variates(lane), lane.own["next"]
-        raw = raw_gradients(trained, lane.shared["c"] - control, before)
+        raw = compute_mean_gradients(trained, lane.shared["c"] - control, before)
         # (C, 1) the weight of this round in the running mean
         share = (1.0 / (1.0 + lane.numbers["visits"]))[:, None].astype(raw.dtype)
         # The first participation stores `raw` itself, without rounding, so P = 1 is bitwise identical to SCAFFOLD.

@@ -27,7 +27,7 @@ from annotated_types import Ge, Lt
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
 from fedsim.core.sums import LinearSum, Sums, Vector
-from fedsim.strategies.corrections.scaffold import sgd_only
+from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class MimeLite(Correction):
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
         """Require SGD, because an adaptive optimizer would cancel the factor 1 - beta."""
-        yield from sgd_only(setting, self.name, "adds the server's momentum to SGD steps")
+        yield from check_optimizer_is_sgd(setting, self.name, "adds the server's momentum to SGD steps")
 
     def begin(self, lane: Before) -> Given:
         """Add the server's momentum m, scaled by beta / (1 - beta), to every gradient."""

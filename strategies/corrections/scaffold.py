@@ -66,7 +66,7 @@ class Scaffold(Correction):
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
         """Require SGD, because the control variates are computed from the SGD update."""
-        yield from sgd_only(setting, self.name)
+        yield from check_optimizer_is_sgd(setting, self.name)
 
     def _compute_gradient_shift(self, lane: Before) -> Rows:
         shift: Rows = lane.shared["c"] - lane.own["control"]
@@ -80,7 +80,7 @@ class Scaffold(Correction):
         """Store the client's new control variate, the mean of its uncorrected gradients."""
         # The shift is None after a client in the lane has failed, so recompute it for the remaining clients.
         shift = self._compute_gradient_shift(lane) if trained.shift is None else trained.shift
-        return {"control": raw_gradients(trained, shift, lane.own["control"])}
+        return {"control": compute_mean_gradients(trained, shift, lane.own["control"])}
 
     def start(self, params: Parameters, population: Population) -> ScaffoldState:
         """Start with the server's control variate at zero."""
@@ -107,7 +107,7 @@ class Scaffold(Correction):
         return ScaffoldState(state.mean + sums["gain"], state.population), update
 
 
-def sgd_only(
+def check_optimizer_is_sgd(
     setting: Setting, name: str, does: str = "computes gradients from the SGD update, as delta / (K lr)"
 ) -> Iterator[tuple[str, str]]:
     """Yield an error unless the client optimizer is SGD. `does` says why the method `name` needs SGD."""
@@ -115,7 +115,7 @@ def sgd_only(
         yield "client.optimizer", f"{name} {does}, so it needs sgd; got {setting.client.optimizer}"
 
 
-def raw_gradients(trained: Trained, shift: Rows, otherwise: Rows) -> Rows:
+def compute_mean_gradients(trained: Trained, shift: Rows, otherwise: Rows) -> Rows:
     """Return each client's mean gradient over its local steps, without the correction: -delta / way - shift.
 
     `way` is the effective step size of the round (see `Trained`), and `shift` is the correction.

@@ -14,7 +14,7 @@ from fedsim.plugins.extension_point import (
     build_mismatch_error,
     build_plugin_config,
     check_subclass,
-    options_of,
+    read_plugin_options,
 )
 from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.staleness import StalenessWeight
@@ -33,7 +33,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     if not inspect.isfunction(plugin_ref.target) or not inspect.signature(plugin_ref.target).parameters:
         raise build_mismatch_error(extension_point, plugin_ref)
     first = next(iter(inspect.signature(plugin_ref.target).parameters))
-    options, _ = options_of(extension_point, plugin_ref, without=(first,))
+    options, _ = read_plugin_options(extension_point, plugin_ref, without=(first,))
     function = wrap_user_method(plugin_ref.target, str(plugin_ref.text))
 
     def compute_with_function(self: Any, staleness: Ids) -> Vector:
@@ -47,7 +47,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
 
 def _check_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vector:
     """Return a plugin's result as an array. Raise PluginError unless it has one finite weight >= 0 per staleness."""
-    where = f"{plugin_ref.text}: {plugin_ref.place}"
+    where = f"{plugin_ref.text}: {plugin_ref.location}"
     try:
         weights: Vector = np.asarray(returned, np.float64).reshape(staleness.shape)
     except (TypeError, ValueError):

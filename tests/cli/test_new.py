@@ -9,7 +9,7 @@ from fedsim.cli import main
 from fedsim.cli.scenario.new import TEMPLATE
 from fedsim.scenario import load, schema_text
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.types import keys_of
+from fedsim.scenario.types import get_config_keys
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +82,7 @@ def test_what_is_commented_out_is_valid_too() -> None:
 
 def test_the_template_speaks_of_the_main_sections() -> None:
     for key in ("name", "seed", "rounds", "data", "model", "client", "participation", "strategy", "evaluate", "engine"):
-        assert key in keys_of(Scenario)
+        assert key in get_config_keys(Scenario)
         assert re.search(rf"^{key}:", TEMPLATE, flags=re.MULTILINE)
 
 

@@ -104,7 +104,7 @@ def test_a_sweep_goes_on_with_new_values(swept: tuple[Path, int], file: Path) ->
     told: list[GridPoint] = []
     whole = {**NOISY, "sweep": {"strategy.name": ["mifa", "fedau"], "strategy.server_lr": [0.5], "seed": [1]}}
     sweep(whole, out=swept[0], tell=told.append)
-    assert {p.words.split(",")[0]: p.outcome.recognised for p in told if p.outcome} == {
+    assert {p.settings_text.split(",")[0]: p.outcome.recognised for p in told if p.outcome} == {
         "strategy.name=mifa": True,
         "strategy.name=fedau": False,
     }

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.client_evaluation import personal_work
+from fedsim.clients.client_evaluation import build_fine_tuning_config
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, ScenarioError
 from fedsim.data import QuadraticData
@@ -105,7 +105,7 @@ def test_processes_end_with_the_results_of_the_serial_run(tmp_path: Path) -> Non
 
 
 def test_a_personal_model_is_not_sent_and_not_clipped() -> None:
-    assert personal_work(LocalWork(clip_update=1.0), 2).clip_update is None
+    assert build_fine_tuning_config(LocalWork(clip_update=1.0), 2).clip_update is None
 
 
 def test_gossip_is_rejected_and_the_default_is_no_part_of_a_run() -> None:

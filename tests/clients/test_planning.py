@@ -7,7 +7,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedsim.clients.kernels.choice import LONGEST, KernelChoice, choose_kernel, count_fitting, kept_bytes
+from fedsim.clients.kernels.choice import (
+    LONGEST,
+    KernelChoice,
+    choose_kernel,
+    count_fitting,
+    measure_saved_activation_bytes,
+)
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
 from fedsim.models import Model
@@ -69,7 +75,7 @@ def test_lane_bytes_and_the_batch_bound_the_lane() -> None:
 
 def test_what_the_backward_pass_keeps_is_counted_once_and_without_parameters() -> None:
     # the input (784) and the hidden layer after ReLU (200), which two operations keep
-    assert kept_bytes(build(Mlp(hidden=(200,)), (784,), 10), (784,)) == 4 * (784 + 200)
+    assert measure_saved_activation_bytes(build(Mlp(hidden=(200,)), (784,), 10), (784,)) == 4 * (784 + 200)
 
 
 def test_a_lane_holds_at_least_one_and_at_most_the_longest() -> None:

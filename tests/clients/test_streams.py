@@ -60,7 +60,7 @@ def assert_as_alone(lanes: list[Lane]) -> None:
     """Assert that every lane of a stream has the bits that it has when it trains by itself."""
     results = LaneBatcher().train(lanes)
     for number, lane in enumerate(lanes):
-        wanted = lane.train_separately(lane.beside).at(np.arange(len(lane.clients)))
+        wanted = lane.train_separately(lane.training_inputs).at(np.arange(len(lane.clients)))
         (got,) = results.iterate_lanes(range(number, number + 1))
         assert_same(got, wanted)
 
@@ -166,7 +166,7 @@ def test_what_a_lane_has_left_over_is_known(broad: int, sizes: tuple[int, ...]) 
     assert vector is not None, "this processor's softmax is known"
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     front = torch.randn((10, len(lanes), broad), generator=torch.Generator().manual_seed(3)).mul_(4)
-    together = softmaxes.log_softmax(front, softmaxes.left_over(lanes, broad, vector), vector)
+    together = softmaxes.log_softmax(front, softmaxes.find_simd_remainder(lanes, broad, vector), vector)
     alone = [torch.log_softmax(part.contiguous(), dim=0) for part in torch.split(front, list(sizes), dim=1)]
     assert torch.equal(together, torch.cat(alone, dim=1))
 

@@ -82,18 +82,18 @@ def test_cgroup_limits_apply_to_cores_memory_and_a_local_ray(
     layout: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mock_machine(layout, tmp_path, monkeypatch)
-    assert (portable.cores_here(), portable.free_ram()) == (4, 6 * GB)
+    assert (portable.count_usable_cores(), portable.free_ram()) == (4, 6 * GB)
     assert portable.free_shared() <= 6 * GB
-    resources = session.local_resources(2)
+    resources = session.build_local_resources(2)
     assert resources["num_cpus"] == 4
     assert resources["object_store_memory"] <= 2 * GB
 
 
 def test_without_cgroup_limits_the_affinity_applies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mock_machine(UNLIMITED_V1, tmp_path, monkeypatch, affinity=3)
-    assert (portable.cores_here(), portable.free_ram()) == (3, 512 * GB)
-    assert session.local_resources(2) == {"num_cpus": 3}
-    assert session.local_resources(5) == {"num_cpus": 5}
+    assert (portable.count_usable_cores(), portable.free_ram()) == (3, 512 * GB)
+    assert session.build_local_resources(2) == {"num_cpus": 3}
+    assert session.build_local_resources(5) == {"num_cpus": 5}
 
 
 def test_ray_uses_the_first_temporary_folder_that_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,7 +109,7 @@ def test_ray_uses_the_first_temporary_folder_that_fits(tmp_path: Path, monkeypat
         ]:
             monkeypatch.setenv("RAY_TMPDIR", str(ray_tmpdir))
             monkeypatch.setenv("TMPDIR", str(tmpdir))
-            assert session.temporary_root() == expected
+            assert session.choose_temporary_root() == expected
 
 
 @pytest.mark.ray

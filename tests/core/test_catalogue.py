@@ -160,10 +160,10 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
         for catalogue in (*catalogues, config.catalogue):
             catalogue.cache_clear()
         registry.collect()
-        from fedsim.scenario.types import get_allowed_values, keys_of, map_keys_to_paths
+        from fedsim.scenario.types import get_allowed_values, get_config_keys, map_keys_to_paths
 
         map_keys_to_paths.cache_clear()
-        keys_of.cache_clear()
+        get_config_keys.cache_clear()
         get_allowed_values.cache_clear()
 
     def write(room: ModuleType, name: str, text: str) -> None:

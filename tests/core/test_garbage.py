@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 ENDING = """
 import gc, sys
-from fedsim.system.garbage_collection import leave_to_the_system
+from fedsim.system.garbage_collection import skip_final_collection
 
 class Logging:
     def __init__(self):
@@ -20,7 +20,7 @@ class Logging:
         self.file.close()
 
 before, kept = gc.get_freeze_count(), Logging() if sys.argv[1:] else None
-leave_to_the_system()
+skip_final_collection()
 print(gc.get_freeze_count() > before)
 """
 

@@ -80,14 +80,14 @@ def test_psutil_tells_what_proc_does(tmp_path: Path, monkeypatch: pytest.MonkeyP
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        told = list_process_tree(os.getpid()), portable.command_of(child.pid).strip()
+        told = list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()
         monkeypatch.setattr(portable, "PROC", tmp_path)
-        assert (list_process_tree(os.getpid()), portable.command_of(child.pid).strip()) == told
+        assert (list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()) == told
         assert child.pid in told[0]
         assert peak_rss_bytes(child.pid) > 50_000_000
         assert peak_rss_bytes() > peak_rss_bytes(child.pid)
-    assert portable.peak_of(child.pid) == 0
-    assert portable.command_of(child.pid) == ""
+    assert portable.read_peak_memory(child.pid) == 0
+    assert portable.read_command_line(child.pid) == ""
 
 
 def test_the_rest_of_a_session_is_found_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ import pytest
 from fedsim.data.plugin import holds_examples
 from fedsim.data.reading.conversion import convert_dataset
 from fedsim.data.reading.frames import ColumnNames
-from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
 
 
@@ -49,7 +49,7 @@ def test_a_test_part_need_not_say_whose_it_is() -> None:
 def test_targets_may_stand_beside_a_frame() -> None:
     x, y = table_of("a", "b").sample(frac=1.0, random_state=0), pd.Series(["no", "yes"] * 15)
     assert holds_examples((x, y))
-    assert len({digest_of((x, y)), digest_of((x, y[::-1])), ""}) == 3
+    assert len({hash_examples((x, y)), hash_examples((x, y[::-1])), ""}) == 3
     arrays = convert_dataset((x, y, x, y), ColumnNames()).arrays
     assert arrays["y"].tolist() == arrays["y_test"].tolist() == [0, 1] * 15
     assert arrays["x"][:, 0].tolist() == x["a"].tolist()
@@ -69,4 +69,4 @@ def test_names_of_columns_may_be_numbers() -> None:
 def test_a_column_of_lists_is_left_out_and_hashed() -> None:
     table, other = (table_of("a", "y").assign(e=[[1.0] * k for k in range(n, n + 30)]) for n in (0, 1))
     assert convert_dataset(table, ColumnNames()).arrays["x"].shape == (30, 1)
-    assert len({digest_of(table), digest_of(other), ""}) == 3
+    assert len({hash_examples(table), hash_examples(other), ""}) == 3

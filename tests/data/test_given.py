@@ -21,7 +21,7 @@ from fedsim.data.partitioned import Partitioned
 from fedsim.data.plugin import EXTENSION_POINT, get_partitioning_keys, holds_examples
 from fedsim.data.reading.conversion import convert_dataset as arrays_given
 from fedsim.data.reading.frames import ColumnNames
-from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.reference import PythonObject
 from fedsim.scenario import from_dict
@@ -88,7 +88,7 @@ def test_every_kind_gives_the_examples_of_its_arrays(kind: str) -> None:
     np.testing.assert_array_equal(data.test.x, wanted.test.x)
     np.testing.assert_array_equal(data.test.y, wanted.test.y)
     assert holds_examples(found)
-    assert digest_of(found) != ""
+    assert hash_examples(found) != ""
 
 
 def test_a_list_holds_one_dataset_for_each_client_and_their_own_test_parts() -> None:
@@ -259,17 +259,17 @@ def test_a_function_that_names_no_clients_wants_their_number() -> None:
 
 
 def test_the_hash_of_examples_follows_their_content() -> None:
-    same = digest_of({"x": X, "y": Y})
-    assert digest_of({"x": T(X), "y": T(Y)}) == same
+    same = hash_examples({"x": X, "y": Y})
+    assert hash_examples({"x": T(X), "y": T(Y)}) == same
     changed = X.copy()
     changed[29, 2] += 1
     for one, other in ((Pairs(), Pairs(changed)), (frame(), frame(changed)), ([(X, Y)], [(changed, Y)])):
-        assert len({digest_of(one), digest_of(other), ""}) == 3
-    pairs, before = Pairs(changed), digest_of(Pairs(changed))
-    assert digest_of(pairs) == before
+        assert len({hash_examples(one), hash_examples(other), ""}) == 3
+    pairs, before = Pairs(changed), hash_examples(Pairs(changed))
+    assert hash_examples(pairs) == before
     changed[0, 0] += 1  # in place: the dataset is the same object
-    assert digest_of(pairs) not in ("", before)
-    assert digest_of(np.array([object()])) == digest_of({"x": X, "y": len}) == ""
+    assert hash_examples(pairs) not in ("", before)
+    assert hash_examples(np.array([object()])) == hash_examples({"x": X, "y": len}) == ""
 
 
 class Hub:

@@ -21,7 +21,7 @@ from fedsim.core import ScenarioError
 from fedsim.data.lazy import LazyData
 from fedsim.data.partitions import catalogue
 from fedsim.plugins import dataset_cache
-from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.content_hash import hash_examples
 from fedsim.scenario import from_dict, scenario_hash
 
 READS: list[tuple[int, str]] = []
@@ -255,7 +255,7 @@ def test_without_the_key_each_item_is_read_once() -> None:
 
 def test_remembered_items_have_the_same_hash() -> None:
     pair = Pictures(6), Pictures(3)
-    assert digest_of(pair) == digest_of(pair) == "d89d20b2798d4a08"  # as computed by release 0.2
+    assert hash_examples(pair) == hash_examples(pair) == "d89d20b2798d4a08"  # as computed by release 0.2
     assert len(READS) == 9
 
 

@@ -23,7 +23,7 @@ def summary_of(labels: list[list[int]]) -> DataSummary:
 
 def test_numbers_of_a_small_split_by_hand() -> None:
     summary = summary_of([[4, 0, 0], [1, 1, 2]])
-    assert summary.overall.tolist() == [0.625, 0.125, 0.25]
+    assert summary.overall_label_shares.tolist() == [0.625, 0.125, 0.25]
     assert summary.labels_held.tolist() == [1, 3]
     assert summary.entropy.tolist() == [0, 1.5]
     assert summary.distance.tolist() == [0.375, 0.375]

@@ -12,7 +12,7 @@ from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions import catalogue
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.targets import as_numbers, must_be_chances
+from fedsim.data.reading.targets import as_numbers, require_binary_targets
 
 X = np.arange(60, dtype=np.float64).reshape(30, 2)
 NUMBERS = np.linspace(-1.5, 2.25, 30)
@@ -79,10 +79,10 @@ def test_labels_learnt_as_numbers_are_what_they_stood_for() -> None:
 
 
 def test_numbers_beyond_0_and_1_answer_no_question() -> None:
-    must_be_chances(dealt(np.linspace(0, 1, 30)))
-    must_be_chances(dealt(np.arange(30) % 2 + 1))  # two labels
+    require_binary_targets(dealt(np.linspace(0, 1, 30)))
+    require_binary_targets(dealt(np.arange(30) % 2 + 1))  # two labels
     with pytest.raises(ScenarioError, match=r"task.loss: .* a target is"):
-        must_be_chances(dealt(NUMBERS))
+        require_binary_targets(dealt(NUMBERS))
 
 
 @pytest.mark.parametrize("kind", sorted(catalogue()))

@@ -11,7 +11,7 @@ import pytest
 from fedsim.core import ScenarioError, World
 from fedsim.core.rng import stream
 from fedsim.data.digits import Digits
-from fedsim.data.partitions.assignment import NOBODY, by_label
+from fedsim.data.partitions.assignment import NOBODY, sort_by_label
 from fedsim.data.partitions.config import Dealing
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
@@ -55,7 +55,7 @@ def test_label_shares_deals_and_has_the_probabilities_of_its_authors() -> None:
     labels = np.random.default_rng(1).integers(0, 10, 4000)
     clients, seed = 50, 7
     shares = stream(seed, "partition.label_shares").dirichlet(np.full(10, 0.1), clients)
-    dealt = authors_partition(labels, shares, by_label(labels, seed))
+    dealt = authors_partition(labels, shares, sort_by_label(labels, seed))
     owners = LabelShares(alpha=0.1).owners(labels, clients, seed)
     assert [np.flatnonzero(owners == client).tolist() for client in range(clients)] == [sorted(own) for own in dealt]
 

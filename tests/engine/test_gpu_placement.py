@@ -75,7 +75,7 @@ def test_a_driver_that_is_too_old_is_named(monkeypatch):
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr("torch.version.cuda", "13.0")
     monkeypatch.setattr("torch.cuda.is_available", lambda: warnings.warn("The driver is too old", stacklevel=1))
-    assert "too old" in gpu.why_unusable()
+    assert "too old" in gpu.explain_missing_cuda()
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.clients.client_evaluation import by_presence, summarize_distribution
+from fedsim.clients.client_evaluation import average_by_participation_decile, summarize_distribution
 from fedsim.clients.training import Trainer
 from fedsim.core import FedsimError, LocalWork, ScenarioError, rng
 from fedsim.engine.experiment import Experiment, build
@@ -94,7 +94,7 @@ def test_lower_is_worse_or_better_as_the_metric_says_and_nan_is_nobody() -> None
     assert summarize_distribution("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
     assert summarize_distribution("client_r2", values, "higher")["client_r2_mean"] == 2.0
     assert summarize_distribution("client_auroc", np.array([np.nan]), "higher") == {}
-    told = by_presence("m", np.arange(11.0), np.full(11, 0.5) + np.arange(11) * 0.01)
+    told = average_by_participation_decile("m", np.arange(11.0), np.full(11, 0.5) + np.arange(11) * 0.01)
     assert [told["m_p1"], told["m_p2"], told["m_p10"]] == [0.5, 2.0, 10.0]
 
 

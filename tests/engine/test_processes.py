@@ -13,7 +13,7 @@ from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build
 from fedsim.engine.run import auto_engine
-from fedsim.engine.run.auto_engine import choose_engine, training_s
+from fedsim.engine.run.auto_engine import choose_engine, estimate_training_seconds
 from fedsim.engine.run.run import resume
 from fedsim.scenario import Auto, Ray
 from fedsim.study.batch import PlannedRun
@@ -54,7 +54,7 @@ def choice(**changes: Any) -> tuple[str, str]:
 
 
 def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auto_engine, "cores_here", lambda: 2)
+    monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 2)
     kind, why = choice()
     assert kind == "serial"
     assert why.startswith("serial: less than a second of training; {kind: processes} would start 2 hosts")
@@ -62,7 +62,7 @@ def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.Monk
     kind, why = choice(**much)
     assert kind == "processes"
     assert why.startswith("processes x 2: about ")
-    monkeypatch.setattr(auto_engine, "cores_here", lambda: 1)
+    monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 1)
     assert choice(**much)[1].startswith("serial: there is only one core")
 
 
@@ -101,7 +101,7 @@ def test_a_time_limit_off_the_main_thread_takes_processes() -> None:
 
 def test_predicted_work_grows_with_rounds_and_examples() -> None:
     short, long, wide = (
-        training_s(build(read(WORLD | changes, {})))
+        estimate_training_seconds(build(read(WORLD | changes, {})))
         for changes in ({}, {"rounds": 60}, {"client": {"local_steps": 4, "batch_size": 8}})
     )
     assert long == pytest.approx(10 * short)
@@ -109,7 +109,7 @@ def test_predicted_work_grows_with_rounds_and_examples() -> None:
 
 
 def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
-    lanes, alone = (training_s(build(read(WORLD, {"client.lane": lane}))) for lane in ("auto", 1))
+    lanes, alone = (estimate_training_seconds(build(read(WORLD, {"client.lane": lane}))) for lane in ("auto", 1))
     assert alone > 2 * lanes
 
 

@@ -39,7 +39,7 @@ def test_a_serial_profile_is_of_one_actor_whose_phases_add_up_to_the_round(tmp_p
     adds_up(found)
     assert found.compute_mean_seconds("this process", "train") > 0
     assert found.compute_mean_seconds("this process", "save") > 0
-    assert found.typical.phases["this process"].keys() >= {"train", "reduce"}
+    assert found.median_round.phases["this process"].keys() >= {"train", "reduce"}
 
 
 def test_the_driver_waits_while_the_hosts_work(two_hosts: dict[str, Any], tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_the_driver_waits_while_the_hosts_work(two_hosts: dict[str, Any], tmp_pa
 
 
 def test_bars_follow_each_other_without_overlap_and_stay_inside_the_round(tmp_path: Path) -> None:
-    one = profile_run(read(SCENARIO, {}), tmp_path / "run").typical
+    one = profile_run(read(SCENARIO, {}), tmp_path / "run").median_round
     for laid in build_timeline_bars(one).values():
         ends = [at + length for _, at, length in laid]
         begins = [at for _, at, _ in laid]

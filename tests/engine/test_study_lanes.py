@@ -204,7 +204,7 @@ def test_few_rounds_take_all_cores_where_they_are_heavy(
     def enough(said: str) -> None:
         raise LookupError(said)
 
-    monkeypatch.setattr("fedsim.study.workers.cores_here", lambda: 2)
+    monkeypatch.setattr("fedsim.study.workers.count_usable_cores", lambda: 2)
     scenario = from_dict(WORLD | {"compare": RULES[:2], "client": {"local_steps": steps}})
     with pytest.raises(LookupError, match=words):
         compare(scenario, seeds=2, out=tmp_path / "study", say=enough)

@@ -195,7 +195,7 @@ def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
     ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))
-    monkeypatch.setattr(ray_hosts, "kills_for_memory", lambda: next(kills))  # the system counts one more each time
+    monkeypatch.setattr(ray_hosts, "count_oom_kills", lambda: next(kills))  # the system counts one more each time
     plan = {("collect", 3): ([1], signal.SIGKILL)}
     killer = Killer(monkeypatch, plan)
     run = execute(

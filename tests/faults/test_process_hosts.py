@@ -26,7 +26,7 @@ from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute
 from fedsim.metrics.peak_rss import list_process_tree
-from fedsim.system.portable import command_of
+from fedsim.system.portable import read_command_line
 from tests.faults.scenes import (
     BAD,
     COHORTS,
@@ -111,7 +111,7 @@ def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_ali
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("choose", 1):
-            commands.extend(command_of(killer.places[host]) for host in (0, 1))
+            commands.extend(read_command_line(killer.places[host]) for host in (0, 1))
         killer.at(point, round)
 
     run = execute(read(scene("fedstale", engine=TWO), {}), out=tmp_path / "a" / "run", at=at)
@@ -198,7 +198,7 @@ def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))
-    monkeypatch.setattr(process_hosts, "kills_for_memory", lambda: next(kills))  # the system counts one more each time
+    monkeypatch.setattr(process_hosts, "count_oom_kills", lambda: next(kills))  # the system counts one more each time
     killer = Killer(monkeypatch, {("collect", 3): ([1], signal.SIGKILL)})
     run = execute(read(scene("fedstale", engine=TWO), {}), out=tmp_path / "run", at=killer.at)
     assert_as_undisturbed(run, undisturbed("fedstale"))
@@ -212,7 +212,7 @@ def test_a_host_for_which_there_is_no_memory_ends_the_run_with_4(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))
-    monkeypatch.setattr(process_hosts, "kills_for_memory", lambda: next(kills))
+    monkeypatch.setattr(process_hosts, "count_oom_kills", lambda: next(kills))
 
     class DiesAtOnce(Worker):
         def __init__(self, *_: Any) -> None:

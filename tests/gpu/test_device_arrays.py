@@ -7,7 +7,7 @@ import pytest
 
 from fedsim.clients import device, formats
 from fedsim.clients.device import ArrayDevice, DeviceArray
-from fedsim.clients.gpu import total_bytes
+from fedsim.clients.gpu import get_gpu_memory_bytes
 from fedsim.clients.memory import Memory
 from fedsim.clients.sketch import EXACT, RandomProjection
 from fedsim.privacy.clipping import clip_rows
@@ -108,7 +108,7 @@ def test_stored_rows_fill_half_of_the_gpu_and_then_spill(tier, tmp_path, monkeyp
     rows = np.random.default_rng(2).standard_normal((7, size)).astype(np.float32)
     path, block = tmp_path / "rows" if tier == "disk" else None, 2 * 4 * size
     memory, uploaded = Memory(size, path=path, device=gpu), gpu.put(rows)
-    half = total_bytes() // 2
+    half = get_gpu_memory_bytes() // 2
     with simulated_cuda.memory(half + 2 * block + block // 2):
         memory.open(1)
         memory.write(clients, uploaded)

@@ -44,7 +44,7 @@ def test_the_verdict_follows_from_the_side_of_the_interval(given: dict[str, Any]
 
 def test_one_seed_decides_nothing_however_large_the_difference() -> None:
     judged = check_claim(claim(above="b"), [0.99], [0.01])
-    assert (judged.words, "two seeds" in judged.note) == ("undecided at this power", True)
+    assert (judged.verdict_text, "two seeds" in judged.note) == ("undecided at this power", True)
     assert check_claim(claim(above="b"), [float("nan")] * 3, BASE).note == "nothing was measured"
 
 

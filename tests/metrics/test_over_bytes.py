@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 import fedsim
 from fedsim.analysis.bands import compute_band
-from fedsim.analysis.curves.x_axis import over_bytes
+from fedsim.analysis.curves.x_axis import plot_against_bytes
 from fedsim.analysis.figures import Panel, draw, draw_panel_grid
 from fedsim.analysis.page.page import page
 
@@ -29,7 +29,7 @@ def sent(each: float) -> Any:
 
 
 def test_a_curve_is_moved_to_the_bytes_of_its_rounds() -> None:
-    moved = over_bytes(panel("whole", "coded"), {"whole": sent(1e6), "coded": sent(1e4)})
+    moved = plot_against_bytes(panel("whole", "coded"), {"whole": sent(1e6), "coded": sent(1e4)})
     assert moved is not None
     assert moved.title == "test accuracy over bytes"
     np.testing.assert_allclose(moved.curves["whole"].rounds, [0, 4e6, 8e6])  # means of two seeds
@@ -40,9 +40,9 @@ def test_a_curve_is_moved_to_the_bytes_of_its_rounds() -> None:
 
 
 def test_lines_that_send_as_much_are_not_drawn_over_bytes() -> None:
-    assert over_bytes(panel("a", "b"), {"a": sent(1e6), "b": sent(1e6)}) is None
-    assert over_bytes(panel("a"), {"a": sent(1e6)}) is None
-    assert over_bytes(panel("a", "b"), {"a": sent(1e6), "b": []}) is None
+    assert plot_against_bytes(panel("a", "b"), {"a": sent(1e6), "b": sent(1e6)}) is None
+    assert plot_against_bytes(panel("a"), {"a": sent(1e6)}) is None
+    assert plot_against_bytes(panel("a", "b"), {"a": sent(1e6), "b": []}) is None
 
 
 @pytest.mark.slow

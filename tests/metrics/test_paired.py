@@ -14,11 +14,11 @@ from fedsim.analysis.paired import (
     PairedDifference,
     RoundsToTarget,
     adjust_by_holm,
+    compute_median_rounds,
+    compute_rounds_difference,
     log_rank,
     log_rank_z,
-    median_reached,
     paired_difference,
-    rounds_difference,
     rounds_to_target,
     t_interval,
     t_quantile,
@@ -33,7 +33,7 @@ def test_quantiles_are_those_of_the_printed_table(count: int, quantile: float) -
 def test_the_interval_is_the_mean_plus_and_minus_t_standard_errors() -> None:
     found = t_interval([2.0, 4.0, 4.0, 4.0, 6.0])  # mean 4, squares 4 + 0 + 0 + 0 + 4, s^2 = 8 / 4
     assert found.mean == 4.0
-    assert found.half == pytest.approx(2.7764451 * sqrt(2.0) / sqrt(5.0))
+    assert found.half_width == pytest.approx(2.7764451 * sqrt(2.0) / sqrt(5.0))
     assert (found.low + found.high) / 2 == pytest.approx(4.0)
 
 
@@ -54,10 +54,10 @@ def test_pairing_removes_what_the_seeds_have_in_common() -> None:
     seeds, extra = np.array([10.0, 50.0, 90.0, 130.0]), np.array([1.0, 2.0, 1.0, 2.0])
     found = paired_difference(seeds + extra, seeds)  # mean 1.5, s^2 = 1/3, s / sqrt(4) = 0.2887
     assert found.mean == 1.5
-    assert found.half == pytest.approx(3.182446 * sqrt(1 / 3) / 2)
+    assert found.half_width == pytest.approx(3.182446 * sqrt(1 / 3) / 2)
     assert found.verdict == "above"
     apart = t_interval(seeds + extra)
-    assert apart.half > 50 * found.half
+    assert apart.half_width > 50 * found.half_width
 
 
 def test_the_p_value_is_that_of_the_paired_t_test() -> None:
@@ -121,7 +121,9 @@ def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
 def test_rounds_to_a_target_are_known_up_to_the_evaluation_before(
     ours: list[int], theirs: list[int], times: float, expected: tuple[float, ...]
 ) -> None:
-    found = rounds_difference(*([RoundsToTarget(n, apart=10) for n in those] for those in (ours, theirs)), times)
+    found = compute_rounds_difference(
+        *([RoundsToTarget(n, apart=10) for n in those] for those in (ours, theirs)), times
+    )
     assert (found.mean, found.low, found.high, found.p_value) == pytest.approx(expected, nan_ok=True)
 
 
@@ -171,9 +173,9 @@ def test_one_seed_makes_no_test_nor_do_runs_that_were_never_followed_together() 
 
 def test_the_median_is_the_round_by_which_half_of_the_seeds_were_there() -> None:
     late = RoundsToTarget(50, censored=True)
-    assert median_reached([RoundsToTarget(30), RoundsToTarget(10), RoundsToTarget(20)]) == RoundsToTarget(20)
-    assert median_reached([RoundsToTarget(10), RoundsToTarget(20), late, late]) == RoundsToTarget(20)
-    assert median_reached([RoundsToTarget(10), late, late]) == late
+    assert compute_median_rounds([RoundsToTarget(30), RoundsToTarget(10), RoundsToTarget(20)]) == RoundsToTarget(20)
+    assert compute_median_rounds([RoundsToTarget(10), RoundsToTarget(20), late, late]) == RoundsToTarget(20)
+    assert compute_median_rounds([RoundsToTarget(10), late, late]) == late
 
 
 def test_a_band_is_the_interval_of_every_round() -> None:

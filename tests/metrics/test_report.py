@@ -51,7 +51,7 @@ def made(tmp_path: Path) -> Report:
 
 
 def test_runs_are_grouped_by_all_but_the_seed_and_the_first_is_the_baseline(made: Report) -> None:
-    assert [(group.label, sorted(group.by_seed)) for group in made.grouped] == [
+    assert [(group.label, sorted(group.by_seed)) for group in made.run_groups] == [
         ("fedavg", [1, 2, 3]),
         ("fedstale", [1, 2, 3]),
     ]

@@ -33,12 +33,12 @@ def test_what_was_appended_is_delivered_in_order_and_the_file_is_gone(spool: Spo
     found: list[Event] = []
     assert spool.deliver(found.extend) == len(events)
     assert found == events
-    assert not spool.waiting
+    assert not spool.has_undelivered_events
     assert not spool.path.exists()
 
 
 def test_nothing_waits_without_a_file(spool: Spool) -> None:
-    assert not spool.waiting
+    assert not spool.has_undelivered_events
     assert spool.deliver(lambda events: None) == 0
     assert not spool.path.exists()
 
@@ -69,7 +69,7 @@ def test_the_spool_of_a_living_run_is_left_alone(spool: Spool, tmp_path: Path) -
     spool.append([done(1)])
     with pytest.raises(BlockingIOError):
         deliver_spool(spool.path, tmp_path / "fedsim.db")
-    assert spool.waiting
+    assert spool.has_undelivered_events
 
 
 @pytest.mark.parametrize("tail", [b'{"event":"RoundDone","run":"a"', b"x" * 200_000])

@@ -12,7 +12,7 @@ import pytest
 from fedsim.core import DiskError
 from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
 from fedsim.metrics.summary import REQUIRED, read_summary, write_summary
-from fedsim.system.portable import peak_of
+from fedsim.system.portable import read_peak_memory
 
 SUMMARY = {**dict.fromkeys(REQUIRED, 0), "status": "completed", "final": {"test_loss": math.nan, "test_accuracy": 0.1}}
 
@@ -57,8 +57,8 @@ def test_the_peak_counts_memory_that_is_free_again_and_children(monkeypatch: pyt
         assert child.pid in list_process_tree(child.pid)
         assert peak_rss_bytes(child.pid) > 80_000_000
         # each is read once: the kernel's count of a living process may also fall, and other tests leave children
-        peaks = {process: peak_of(process) for process in (os.getpid(), child.pid)}
-        monkeypatch.setattr("fedsim.metrics.peak_rss.peak_of", lambda process: peaks.get(process, 0))
+        peaks = {process: read_peak_memory(process) for process in (os.getpid(), child.pid)}
+        monkeypatch.setattr("fedsim.metrics.peak_rss.read_peak_memory", lambda process: peaks.get(process, 0))
         assert peak_rss_bytes() == sum(peaks.values())
 
 

@@ -11,7 +11,7 @@ from fedsim.engine.run.folder import NOTE, SCENARIO, reopen
 from fedsim.metrics import Notice
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.tags import add, delete_run_rows, remove, tags_of
+from fedsim.store.tags import add, delete_run_rows, read_tags, remove
 from tests.metrics.conftest import done, started
 
 TEXT = "{{strategy: {{name: fedavg}}, seed: {seed}, client: {{lr: {lr}}}}}"
@@ -21,13 +21,13 @@ def test_a_tag_keeps_its_note_until_it_is_given_another(store: Store) -> None:
     store.write([started("a"), started("b")])
     add(store, ["a", "b"], "best", "as in the paper")
     add(store, ["a"], "best")
-    assert tags_of(store) == {"a": {"best": "as in the paper"}, "b": {"best": "as in the paper"}}
+    assert read_tags(store) == {"a": {"best": "as in the paper"}, "b": {"best": "as in the paper"}}
     add(store, ["a"], "best", "")
     assert remove(store, ["b"], "best") == 1
     assert remove(store, ["b"], "best") == 0
-    assert tags_of(store) == {"a": {"best": ""}}
+    assert read_tags(store) == {"a": {"best": ""}}
     store.write([started("a")])
-    assert tags_of(store) == {"a": {"best": ""}}
+    assert read_tags(store) == {"a": {"best": ""}}
 
 
 def test_nothing_is_left_of_a_deleted_run_and_all_of_the_others(store: Store) -> None:
@@ -49,10 +49,10 @@ def test_an_old_store_gains_the_table_and_keeps_its_own(address: str) -> None:
         with store.writing() as connection:
             schema.tags.drop(connection)
     with Store(address, create=False) as store:
-        assert tags_of(store) == {}
+        assert read_tags(store) == {}
     with Store(address) as store:
         add(store, ["a"], "best")
-        assert tags_of(store) == {"a": {"best": ""}}
+        assert read_tags(store) == {"a": {"best": ""}}
         with store.reading() as connection:
             now = {c["name"] for name in ("runs", "metrics") for c in inspect(connection).get_columns(name)}
     assert now == before
@@ -124,7 +124,7 @@ def test_a_mistake_is_reported_and_changes_nothing(
     assert words in capsys.readouterr().err
     assert not (home / "none.db").exists()
     with Store("runs/fedsim.db", create=False) as store:
-        assert (len(store.runs()), tags_of(store)) == (3, {})
+        assert (len(store.runs()), read_tags(store)) == (3, {})
 
 
 def test_delete_asks_first_and_takes_folders_only_when_told(

@@ -21,12 +21,14 @@ ALL = np.arange(4)
 
 
 def test_completion_adds_download_steps_and_upload() -> None:
-    seconds = LADDER.clock(WORLD).completion_s(1, ALL, steps=8, bytes_down=40, bytes_up=30)
+    seconds = LADDER.clock(WORLD).compute_completion_seconds(1, ALL, steps=8, bytes_down=40, bytes_up=30)
     assert seconds.tolist() == [2 + 8 + 3, 2 + 4 + 3, 2 + 2 + 3, 2 + 1 + 3]
 
 
 def test_work_may_differ_between_clients() -> None:
-    seconds = LADDER.clock(WORLD).completion_s(1, np.array([0, 3]), np.array([1, 16]), 0, np.array([10, 20]))
+    seconds = LADDER.clock(WORLD).compute_completion_seconds(
+        1, np.array([0, 3]), np.array([1, 16]), 0, np.array([10, 20])
+    )
     assert seconds.tolist() == [1 + 1, 2 + 2]
 
 
@@ -116,17 +118,17 @@ def test_over_selection_beyond_the_population_is_rejected() -> None:
 
 
 def test_a_clock_that_leaves_clients_out_says_so() -> None:
-    assert not Devices().clock(WORLD).selects
-    assert Devices(deadline_s=1.0).clock(WORLD).selects
-    assert Devices(invite=1.5).clock(WORLD).selects
+    assert not Devices().clock(WORLD).can_drop_clients
+    assert Devices(deadline_s=1.0).clock(WORLD).can_drop_clients
+    assert Devices(invite=1.5).clock(WORLD).can_drop_clients
 
 
 def test_jitter_depends_on_round_and_client_only() -> None:
     clock = Devices(jitter=0.5).clock(World(1, 5000))
-    everyone = clock.completion_s(3, np.arange(5000), 100, 0, 0)
+    everyone = clock.compute_completion_seconds(3, np.arange(5000), 100, 0, 0)
     some = np.array([7, 90, 4000])
-    np.testing.assert_array_equal(clock.completion_s(3, some, 100, 0, 0), everyone[some])
-    assert (clock.completion_s(4, some, 100, 0, 0) != everyone[some]).all()
+    np.testing.assert_array_equal(clock.compute_completion_seconds(3, some, 100, 0, 0), everyone[some])
+    assert (clock.compute_completion_seconds(4, some, 100, 0, 0) != everyone[some]).all()
     logs = np.log(everyone)
     assert abs(logs.mean()) < 5 * 0.5 / np.sqrt(5000)
     assert logs.std() == pytest.approx(0.5, rel=0.05)

@@ -8,7 +8,7 @@ from fedsim.api import read
 from fedsim.clients.personal.selection import find_segments
 from fedsim.core.personal import catalogue
 from fedsim.engine.experiment import build
-from fedsim.engine.run.capacity import memory_need
+from fedsim.engine.run.capacity import estimate_client_state
 from fedsim.models import catalogue as list_models
 from fedsim.models.modules.building import build as build_module
 from fedsim.models.modules.building import build_layout
@@ -91,7 +91,7 @@ def test_default_patterns_of_shipped_models(name, shape, head, normalization):
 def test_plan_counts_the_state_of_the_clients_that_are_seen(method, entries, tmp_path):
     scenario = digits(method, participation={"kind": "bernoulli", "probabilities": 0.1}, strategy={"name": "mifa"})
     experiment = build(read(scenario, {}))
-    need = memory_need(experiment, tmp_path)
+    need = estimate_client_state(experiment, tmp_path)
     assert need.each == 4 * (entries + experiment.trainer.layout.size)
     assert need.clients == np.ceil(6 * (1 - 0.9**3))
 

@@ -72,7 +72,7 @@ def test_tuning_ranks_by_the_personal_models():
     tune = {"tune": {"client.lr": [1e-6, 0.3]}, "tune_seeds": 1}
     found = fedsim.compare("s.yaml", variants, seeds=1, parallel=1, evaluate__clients="all", **tune)
     assert found.tuning.metric == "personal_accuracy_mean"
-    assert [one.values["client.lr"] for one in found.tuning.picked.values()] == [0.3, 0.3]
+    assert [one.values["client.lr"] for one in found.tuning.best_by_method.values()] == [0.3, 0.3]
 
 
 @pytest.mark.parametrize("methods", ["fedpr", "ditto:mu=1", "finetune:steps=1", "fedper:private"])

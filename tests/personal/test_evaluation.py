@@ -12,7 +12,7 @@ import fedsim.strategies
 from fedsim.analysis.per_client import read_final_scores
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build
-from fedsim.engine.run.capacity import memory_need
+from fedsim.engine.run.capacity import estimate_client_state
 from fedsim.participation.held_out import draw_held_out
 from fedsim.scenario import from_dict, scenario_hash
 
@@ -177,7 +177,7 @@ def test_fine_tuning_uses_the_runs_own_frozen_weights():
     experiment = build(
         from_dict(SCENARIO | {"model": {"name": "./custom.py:random_base"}}, ["evaluate.personal_epochs=1"])
     )
-    tuner = experiment.evaluator.personal_trainer(experiment.judge.clients.personal)
+    tuner = experiment.evaluator.get_fine_tuning_trainer(experiment.judge.clients.personal)
     assert tuner.frozen_sha256 == experiment.trainer.frozen_sha256
 
 
@@ -205,7 +205,7 @@ def test_held_out_clients_are_part_of_the_runs_identity_and_last_seen_models_are
         from_dict(SCENARIO, changes) for changes in ([], ["evaluate.held_out=0.5"], ["evaluate.last_seen=true"])
     )
     assert scenario_hash(plain) == scenario_hash(last_seen) != scenario_hash(held_out)
-    assert memory_need(build(last_seen), Path()).each == 4 * (65 * 8 + 9 * 10)
+    assert estimate_client_state(build(last_seen), Path()).each == 4 * (65 * 8 + 9 * 10)
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ import fedsim
 from fedsim.core import FedsimError
 from fedsim.data.plugin import EXTENSION_POINT
 from fedsim.models.modules import generators
-from fedsim.plugins.content_hash import digest_of
-from fedsim.plugins.randomness import UnseededError, no_unseeded, seeded_from_key
+from fedsim.plugins.content_hash import hash_examples
+from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators, seeded_from_key
 from fedsim.plugins.reference import PythonObject
 
 CODE = """
@@ -112,7 +112,7 @@ def test_drawn_items_of_a_dataset_follow_the_seed(given: Any) -> None:
     first, again, other = (found.load(seed).x for seed in (1, 1, 2))
     np.testing.assert_array_equal(first, again)
     assert not np.isin(other, first).any()
-    assert digest_of(Noisy()) == digest_of(Noisy())
+    assert hash_examples(Noisy()) == hash_examples(Noisy())
 
 
 UNSEEDED: tuple[Callable[[], Any], ...] = (
@@ -132,13 +132,13 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
 @pytest.mark.parametrize("ask", UNSEEDED)
 def test_every_way_to_ask_the_system_is_rejected_inside_alone(ask: Callable[[], Any]) -> None:
     with seeded_from_key(1):  # which puts the global generators back
-        with no_unseeded(), pytest.raises(UnseededError):
+        with rejecting_unseeded_generators(), pytest.raises(UnseededError):
             ask()
         ask()
 
 
 def test_what_has_a_seed_or_a_key_may_be_made() -> None:
-    with seeded_from_key(1), no_unseeded():
+    with seeded_from_key(1), rejecting_unseeded_generators():
         random.seed(1)
         random.Random(1)
         np.random.default_rng(1)

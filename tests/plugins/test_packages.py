@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.plugins.reference import PluginRef, of_object, resolve_reference
+from fedsim.plugins.reference import PluginRef, resolve_object, resolve_reference
 
 NET = """
 import json
@@ -149,7 +149,7 @@ def test_an_imported_package_is_sent_whole(registry: Path, monkeypatch: pytest.M
         {"plain/__init__.py": "from plain import part\n\ndef f():\n    return part.x", "plain/part.py": "x = 3"},
     )
     monkeypatch.syspath_prepend(registry)
-    plugin_ref = of_object(importlib.import_module("plain").f)
+    plugin_ref = resolve_object(importlib.import_module("plain").f)
     for name in ("plain", "plain.part"):
         sys.modules.pop(name)
     assert elsewhere(plugin_ref, "thing.target()", registry) == "3"

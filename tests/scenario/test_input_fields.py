@@ -24,7 +24,7 @@ from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import Scenario, from_dict, load, read_inputs, scenario_hash
 from fedsim.scenario.raw import read_scenario
 from fedsim.scenario.tree import to_plain_value
-from fedsim.scenario.types import get_allowed_values, keys_of
+from fedsim.scenario.types import get_allowed_values, get_config_keys
 
 NO_INPUTS = {
     ("Figure", "panels"),
@@ -79,13 +79,13 @@ def configs(annotation: Any, seen: dict[str, type]) -> Iterator[type]:
         if f"{cls.__module__}.{cls.__qualname__}" not in seen:
             seen[f"{cls.__module__}.{cls.__qualname__}"] = cls
             yield cls
-            for key in keys_of(cls).values():
+            for key in get_config_keys(cls).values():
                 yield from configs(key.annotation, seen)
     if allowed.item is not None:
         yield from configs(allowed.item, seen)
 
 
-ALL = [Scenario, *(cls for key in keys_of(Scenario).values() for cls in configs(key.annotation, {}))]
+ALL = [Scenario, *(cls for key in get_config_keys(Scenario).values() for cls in configs(key.annotation, {}))]
 
 
 def free_text(annotation: Any) -> bool:
@@ -98,9 +98,14 @@ APP = {("LocalWork", "run_config"), ("LocalWork", "train_config")}
 
 
 def test_every_field_of_free_text_is_marked_as_an_input_or_known_to_be_none() -> None:
-    free = {(cls.__name__, name) for cls in ALL for name, key in keys_of(cls).items() if free_text(key.annotation)}
+    free = {
+        (cls.__name__, name) for cls in ALL for name, key in get_config_keys(cls).items() if free_text(key.annotation)
+    }
     marked = {
-        (cls.__name__, name) for cls in ALL for name, key in keys_of(cls).items() if get_input_marker(key.annotation)
+        (cls.__name__, name)
+        for cls in ALL
+        for name, key in get_config_keys(cls).items()
+        if get_input_marker(key.annotation)
     }
     mappings = {
         ("Ray", "resources"),

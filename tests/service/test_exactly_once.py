@@ -73,7 +73,7 @@ def write_all(url: str, folder: Path, halfway: Callable[[], None]) -> None:
             sink.tick()
         sink.write([RunEnded(run=run, status="completed", wall_time=9.0)])
         sink._spool.close()  # a writer that ends without a word, as if it were killed
-        sink._let_go()
+        sink._close_connection()
 
     threads = [threading.Thread(target=writer, args=(number,)) for number in range(WRITERS)]
     for thread in threads:

@@ -109,12 +109,12 @@ def test_running_means_and_beta_follow_a_loop_written_elsewhere() -> None:
 
 def test_it_starts_at_one_half_and_stays_where_nothing_can_be_learnt() -> None:
     state = AutoBeta(0.0, 0.0, 0.5, True)
-    assert state.after(0.0, 0.0, 1.0).beta == 0.5
-    learnt = state.after(3.0, 4.0, 1.0)
+    assert state.advance(0.0, 0.0, 1.0).beta == 0.5
+    learnt = state.advance(3.0, 4.0, 1.0)
     assert (learnt.product, learnt.square, learnt.beta) == pytest.approx((0.6, 0.8, 0.75))
-    assert learnt.after(0.0, 0.0, 1.0).beta == pytest.approx(0.75)
-    assert state.after(-3.0, 4.0, 1.0).beta == 0.0
-    assert (state.after(8.0, 4.0, 1.0).beta, state.after(8.0, 4.0, 1.5).beta) == (1.0, 1.5)
+    assert learnt.advance(0.0, 0.0, 1.0).beta == pytest.approx(0.75)
+    assert state.advance(-3.0, 4.0, 1.0).beta == 0.0
+    assert (state.advance(8.0, 4.0, 1.0).beta, state.advance(8.0, 4.0, 1.5).beta) == (1.0, 1.5)
 
 
 def test_certain_clients_leave_it_at_one_half() -> None:

@@ -12,7 +12,7 @@ import yaml
 
 import fedsim
 from fedsim.conformance import CORRECTION_LAWS, LAWS, Problem, controls_are_means, play, reaches_the_optimum
-from fedsim.conformance.play import draw_bernoulli_cohorts, one_by_one
+from fedsim.conformance.play import draw_bernoulli_cohorts, draw_single_client_cohorts
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
 from fedsim.core.client_hooks import Before, Given, Trained
 from fedsim.core.sums import LinearSum, Sums, Vector
@@ -130,7 +130,7 @@ def test_scaffnew_and_fedadmm_reach_it_where_their_papers_say() -> None:
     *_, met = play(FedAvg(correction=Scaffnew()), Problem(steps=1), [[0, 1]] * 1500)
     *_, whole = play(FedAvg(correction=FedADMM()), Problem(), [[0, 1]] * 1500)
     # eta = |S| / N keeps the model at the mean of what all clients have sent
-    *_, part = play(FedAvg(correction=FedADMM(), server_lr=0.5), Problem(), one_by_one(1500, 2, 7))
+    *_, part = play(FedAvg(correction=FedADMM(), server_lr=0.5), Problem(), draw_single_client_cohorts(1500, 2, 7))
     assert [float(last.params[0]) for last in (met, whole, part)] == pytest.approx([3.0] * 3, abs=1e-9)
 
 
@@ -199,7 +199,7 @@ def test_a_wrong_scaffold_fails_its_laws_by_name(fault: str) -> None:
 
 def test_with_one_client_a_round_only_the_mean_of_controls_tells_the_wrong_divisor() -> None:
     rule = FedAvg(correction=DividesByCohort())
-    *_, last = play(rule, Problem(), one_by_one(1500, 2, 7))
+    *_, last = play(rule, Problem(), draw_single_client_cohorts(1500, 2, 7))
     assert float(last.params[0]) == pytest.approx(3.0, abs=1e-9)
     assert not controls_are_means(rule).holds
     *_, last = play(rule, Problem(), draw_bernoulli_cohorts(1500, 2, 0.5, 7))

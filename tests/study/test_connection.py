@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from fedsim.study.cluster.connection import connected_to_cluster, disconnect, kept_open
+from fedsim.study.cluster.connection import connected_to_cluster, disconnect, keeping_session_open
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_parts_of_a_study_share_a_connection(told: list[str]) -> None:
-    with kept_open():
+    with keeping_session_open():
         for address in ("a", "a", "b"):
             with connected_to_cluster(address):
                 told.append("work")
@@ -34,7 +34,7 @@ def test_parts_of_a_study_share_a_connection(told: list[str]) -> None:
 
 
 def test_what_comes_after_it_may_open_a_session_of_its_own(told: list[str]) -> None:
-    with kept_open():
+    with keeping_session_open():
         with connected_to_cluster("a"):
             pass
         disconnect()

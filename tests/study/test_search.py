@@ -45,7 +45,7 @@ def test_a_search_finds_the_optimum_prunes_and_repeats_no_trial(
     assert found.best is not None
     assert isinstance(found.best["client.local_steps"], int)
     worth = {point.values["trial"]: point.outcome.final["test_loss"] for point in found.points if point.outcome}
-    assert worth[found.judge.best] == min(worth.values()) < 1.001
+    assert worth[found.judge.best_trial] == min(worth.values()) < 1.001
     ended = found.table.set_index("trial")["ended"]
     assert {*ended[:6]} == {"finished"}
     assert "pruned" in {*ended[6:]}
@@ -137,8 +137,8 @@ def test_a_metric_that_no_trial_has_is_rejected_before_any_runs() -> None:
 
 def test_a_diverged_trial_is_the_worst_and_a_failed_one_is_none() -> None:
     scorer = TrialScorer("test_loss")
-    assert scorer.score([RunResult(Path(), "diverged", exit_code=6)], None).how == "diverged"
-    assert scorer.score([RunResult(Path(), "failed", exit_code=3)], None).how == "failed"
+    assert scorer.score([RunResult(Path(), "diverged", exit_code=6)], None).status == "diverged"
+    assert scorer.score([RunResult(Path(), "failed", exit_code=3)], None).status == "failed"
 
 
 def test_a_run_stops_where_it_is_worse_than_it_should_be(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.victims import until
-from fedsim.study.batch import batch_folder
+from fedsim.study.batch import open_study_folder
 
 ENDLESS = """\
 name: endless
@@ -51,7 +51,7 @@ def test_workers_of_a_killed_study_save_their_runs_and_the_next_study_waits_for_
             assert until(lambda: sum(path.read_text().count("\n") > 3 for path in tmp_path.glob("all/*/*.csv")) == 2)
             study.kill()  # this process alone
             study.wait()
-            with batch_folder(tmp_path / "all", "unused"):
+            with open_study_folder(tmp_path / "all", "unused"):
                 ends = [json.loads(path.read_text()) for path in tmp_path.glob("all/*/summary.json")]
         finally:
             with suppress(ProcessLookupError):

@@ -45,7 +45,11 @@ def tuned(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
 @pytest.mark.slow
 def test_each_method_is_compared_with_the_value_that_is_best_on_held_out_training_examples(tuned: Comparison) -> None:
     assert tuned.tuning is not None
-    picked = {label: one.values["client.lr"] for label, one in tuned.tuning.picked.items() if "client.lr" in one.values}
+    picked = {
+        label: one.values["client.lr"]
+        for label, one in tuned.tuning.best_by_method.items()
+        if "client.lr" in one.values
+    }
     frame = tuned.tuning.frame.astype({"client.lr": float})
     means = frame[frame["strategy"] == "fedavg"].groupby("client.lr")["value"].mean()
     assert picked["fedavg"] == means.idxmax() > 0.001
@@ -69,7 +73,7 @@ def test_tuning_has_seeds_of_its_own_and_judges_no_test_example(tuned: Compariso
 def test_what_a_line_says_itself_is_not_tuned_there_and_that_is_said(tuned: Comparison) -> None:
     assert tuned.tuning is not None
     assert tuned.tuning.kept == {("slow", "client.lr"): "the entry sets it explicitly"}
-    assert tuned.tuning.picked["slow"].values == {"strategy.server_lr": 1.0}
+    assert tuned.tuning.best_by_method["slow"].values == {"strategy.server_lr": 1.0}
 
 
 @pytest.mark.slow
@@ -120,10 +124,10 @@ def test_a_value_with_a_diverged_run_is_the_worst_and_of_equal_ones_the_first_is
         TuningResult("a", {"x": 3}, (9.0, 9.0)),
     )
     found = Tuning("test_loss", 0.2, {"x": (1, 2, 3)}, (7, 8), cells)
-    assert found.picked["a"].values == {"x": 2}
-    assert found.describe_point(found.picked["a"]) == "picked"
+    assert found.best_by_method["a"].values == {"x": 2}
+    assert found.describe_point(found.best_by_method["a"]) == "picked"
     lost = Tuning("test_loss", 0.2, {"x": (1,)}, (7, 8), cells[:1])
-    assert lost.sentences == ["picked for a: x=1 (although every setting had an unfinished run)"]
+    assert lost.summary_lines == ["picked for a: x=1 (although every setting had an unfinished run)"]
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
     started: list[bool] = []
     monkeypatch.setattr(forking, "_servers", {})
     monkeypatch.setattr(forking, "start", lambda: started.append(True))
-    monkeypatch.setattr(forking, "cores_here", lambda: cores)
+    monkeypatch.setattr(forking, "count_usable_cores", lambda: cores)
     with forking.prestart_fork_server(seeds, parallel):
         assert bool(started) == early
 

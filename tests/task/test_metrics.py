@@ -15,7 +15,7 @@ from torchmetrics.functional import classification, regression
 from torchmetrics.functional.text import perplexity
 
 from fedsim.core import ScenarioError, Targets
-from fedsim.metrics.registry import get_metric_bounds, higher_is_better, metric_of
+from fedsim.metrics.registry import get_metric_bounds, get_metric_definition, higher_is_better
 from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.losses import catalogue as losses
 from fedsim.task.metrics import catalogue, find_builtin_metric
@@ -126,7 +126,7 @@ def test_classes_with_equal_scores_are_named_by_their_number() -> None:
 @pytest.mark.parametrize("kind", catalogue())
 def test_direction_and_bounds_come_with_the_metric(kind: str) -> None:
     metric = catalogue()[kind]()
-    told = metric_of(f"test_{metric.name}")
+    told = get_metric_definition(f"test_{metric.name}")
     assert told is not None
     assert (told.better, told.unit) == (metric.better, metric.unit)
     assert higher_is_better(told.name) == (metric.better == "higher")
@@ -149,7 +149,12 @@ def test_a_number_of_its_own_is_known_everywhere() -> None:
         == (0.0, 1.0)
     )
     assert get_metric_bounds("test_accuracy_percent")[1] == inf
-    assert metric_of("test_top_0") is metric_of("test_top_k") is metric_of("test_nonsense") is None
+    assert (
+        get_metric_definition("test_top_0")
+        is get_metric_definition("test_top_k")
+        is get_metric_definition("test_nonsense")
+        is None
+    )
 
 
 @pytest.mark.parametrize("kind", losses())

@@ -11,9 +11,9 @@ from fedsim.analysis.paired import (
     LEVEL,
     PairedDifference,
     RoundsToTarget,
+    compute_rounds_difference,
     log_rank_z,
     paired_difference,
-    rounds_difference,
 )
 from fedsim.scenario.claim import Claim
 
@@ -31,7 +31,7 @@ class ClaimResult:
     note: str = ""
 
     @property
-    def words(self) -> str:
+    def verdict_text(self) -> str:
         """The verdict as displayed."""
         return WORDS[self.verdict]
 
@@ -42,7 +42,7 @@ class ClaimResult:
             "says": self.claim.says,
             "metric": self.claim.metric,
             "checked": str(self.claim),
-            "verdict": self.words,
+            "verdict": self.verdict_text,
             "difference": difference,
             "seeds": self.found.count,
             "note": self.note,
@@ -88,7 +88,7 @@ def check_rounds_claim(claim: Claim, ours: Sequence[RoundsToTarget], theirs: Seq
     without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
     """
     if not any(one.censored for one in (*ours, *theirs)):
-        return _check_difference(claim, rounds_difference(ours, theirs, claim.times), len(ours))
+        return _check_difference(claim, compute_rounds_difference(ours, theirs, claim.times), len(ours))
     # There is no mean difference, but the test uses all seeds.
     none = replace(paired_difference([], []), count=len(ours))
     missed = sum(one.censored for one in (*ours, *theirs))

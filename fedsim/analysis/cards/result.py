@@ -74,7 +74,7 @@ class CardResult:
         rows = tuple(
             (
                 one.claim.says,
-                one.words,
+                one.verdict_text,
                 format_difference(one.found) if isfinite(one.found.mean) else "–",
                 str(one.found.count),
                 str(one.claim) + (f" ({one.note})" if one.note else ""),

@@ -15,7 +15,14 @@ from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.curves.x_axis import find_source, replace_x_axis
 from fedsim.analysis.figures import Panel, draw
 from fedsim.analysis.frames import describe_stored_run, open_for_reading
-from fedsim.analysis.grouping import RunDescription, RunGroup, common_name, flatten_yaml, group_by_scenario, not_counted
+from fedsim.analysis.grouping import (
+    RunDescription,
+    RunGroup,
+    describe_excluded_runs,
+    find_common_name,
+    flatten_yaml,
+    group_by_scenario,
+)
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.page import page
 from fedsim.core import ScenarioError
@@ -46,7 +53,7 @@ class CurveFigure:
     @cached_property
     def title(self) -> str:
         """The runs' common scenario name, or the number of runs if they have none."""
-        return common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
+        return find_common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
 
     @property
     def _x_source(self) -> str:
@@ -72,7 +79,7 @@ class CurveFigure:
         return (first,)
 
     @cached_property
-    def parts(self) -> Mapping[Pair, Series]:
+    def series_by_run(self) -> Mapping[Pair, Series]:
         """The measured (rounds, values) by run and metric."""
         wanted = {*self.metrics, self._x_source} - {ROUND}
         return read_series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
@@ -96,7 +103,7 @@ class CurveFigure:
     @property
     def not_counted(self) -> str:
         """A description of the runs that are excluded from the curves, or an empty string."""
-        return not_counted(
+        return describe_excluded_runs(
             group for _, abouts in self._iterate_facets() for group in group_by_scenario(abouts) if group.results
         )
 
@@ -119,12 +126,14 @@ class CurveFigure:
     def _compute_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
         """Return a group's band for a metric. The x values are rounds, or the x metric's mean over seeds."""
         wanted = {metric, self._x_source} - {ROUND}
-        runs = [run for run in group.by_seed.values() if all((run, one) in self.parts for one in wanted)]
-        found = compute_band([self.parts[run, metric] for run in runs], places=MAX_POINTS, ended=bool(group.results))
+        runs = [run for run in group.by_seed.values() if all((run, one) in self.series_by_run for one in wanted)]
+        found = compute_band(
+            [self.series_by_run[run, metric] for run in runs], places=MAX_POINTS, ended=bool(group.results)
+        )
         found = found.clip_to_range(*get_metric_bounds(metric))
         if self.asked.x == ROUND:
             return found
-        return replace_x_axis(found, self.asked.x, [self.parts[run, self._x_source] for run in runs])
+        return replace_x_axis(found, self.asked.x, [self.series_by_run[run, self._x_source] for run in runs])
 
     def render(self, kind: Kind, only: Panel | None = None) -> bytes:
         """Render the figure, or the panel `only`, in the format `kind`. PDF and SVG are sized for a paper."""

@@ -44,7 +44,7 @@ def accumulate_x_values(metric: str, found: Measured) -> Measured:
     return rounds, values
 
 
-def over_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | None:
+def plot_against_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | None:
     """Return the panel plotted against cumulative bytes sent, or None if all curves sent about the same amount.
 
     `sent` maps each label to one series of bytes per round for each seed.

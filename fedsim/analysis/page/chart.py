@@ -23,7 +23,7 @@ Vector = npt.NDArray[np.float64]
 
 def render_curves(panel: Panel, labels: Sequence[str]) -> str:
     """Return the HTML for a panel's curves and bands. A label's index in `labels` determines its color."""
-    least = panel.floor
+    least = panel.log_axis_floor
     drawn = {label: _keep_positive_points(curve) if least else curve for label, curve in panel.curves.items()}
     x = ChartAxis.from_values(
         np.concatenate([c.rounds for c in drawn.values()]), whole=panel.over == "round", margin=0.0

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from html import escape
 from importlib.resources import files
 
-from fedsim.analysis.figures import ForestPlot, Panel, labels_of
+from fedsim.analysis.figures import ForestPlot, Panel, list_curve_labels
 from fedsim.analysis.page import chart
 from fedsim.analysis.tables import TextTable
 from fedsim.system.terminal import escape_control_characters
@@ -66,7 +66,7 @@ def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[Pa
     >>> "<h1>Results</h1>" in page("Results", [])
     True
     """
-    labels = labels_of(panels)
+    labels = list_curve_labels(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
         f'<li><button type="button" aria-pressed="true" data-curve="{k}" class="c{k % chart.COLOURS}">{sample}'

@@ -66,7 +66,7 @@ class PhaseCell:
     """K, the number of updates that are averaged."""
 
     @cached_property
-    def logs(self) -> dict[str, Vector]:
+    def log_errors(self) -> dict[str, Vector]:
         """Each strategy's log error per seed. Logarithms are used because errors vary by orders of magnitude."""
         return {
             label: np.log(np.maximum(one.compute_error_over_rounds(self.rounds), MIN_ERROR))
@@ -75,12 +75,12 @@ class PhaseCell:
 
     def compute_error(self, label: str) -> ConfidenceInterval:
         """Return a strategy's error over the seeds: the geometric mean with its 95 % interval."""
-        return _exponentiate_interval(t_interval(self.logs[label]))
+        return _exponentiate_interval(t_interval(self.log_errors[label]))
 
     @cached_property
     def ranking(self) -> list[str]:
         """The strategies that have results in this cell, from the lowest error to the highest."""
-        means = {label: t_interval(logs).mean for label, logs in self.logs.items()}
+        means = {label: t_interval(logs).mean for label, logs in self.log_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
@@ -88,8 +88,8 @@ class PhaseCell:
         """The ratio of each other strategy's error to the lowest error, paired over seeds."""
         if not self.ranking:
             return {}
-        least = self.logs[self.ranking[0]]
-        return {label: _exponentiate_interval(t_interval(self.logs[label] - least)) for label in self.ranking[1:]}
+        least = self.log_errors[self.ranking[0]]
+        return {label: _exponentiate_interval(t_interval(self.log_errors[label] - least)) for label in self.ranking[1:]}
 
     @property
     def winner(self) -> str | None:

@@ -30,7 +30,7 @@ from fedsim.clients.custom.kernel import CustomResult, Shared, convert_metrics
 from fedsim.clients.custom.model import VectorizedModule
 from fedsim.core import ClientData, LocalWork
 from fedsim.core.contracts import Parameters
-from fedsim.core.flower_project import FlowerProject, rate_among
+from fedsim.core.flower_project import FlowerProject, find_learning_rate_option
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder
 
@@ -88,7 +88,7 @@ class _LoadedApp:
         self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
         self._where = str(plan.project.module or plan.project.folder)
         self._legacy = legacy_client.is_legacy(host.app)
-        rate = rate_among(plan.run_config)
+        rate = find_learning_rate_option(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
@@ -108,7 +108,7 @@ class _LoadedApp:
         before = get_generator_states()  # the random generators are global, so restore them afterward
         try:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
-            with gpu.hidden_on_cpu(self._model.device):
+            with gpu.hiding_gpus_on_cpu(self._model.device):
                 reply, after = self._host.handle(message, self._create_context(client, state), (client + 1, round))
         finally:
             put_back(before)

@@ -73,7 +73,7 @@ class NodeApp(ClientApp):
             began = perf_counter()
             answer = host.handle(index, content)
             answer[TIMING] = ConfigRecord({"seconds": perf_counter() - began})
-        for part, key in _persistent_parts(node):
+        for part, key in _list_persistent_parts(node):
             context.state[key] = arrays.record(**part.snapshot())
         return Message(answer, reply_to=message)
 
@@ -82,13 +82,13 @@ def _load_state(node: Node, host: Host, context: Context) -> None:
     """Load a node's stored updates and client state from the context."""
     if node.states is not None:
         node.states = type(node.states)()
-    for part, key in _persistent_parts(node):
+    for part, key in _list_persistent_parts(node):
         part.clear()
         if key in context.state:
             part.load_snapshot({name: array.numpy() for name, array in context.state.array_records[key].items()})
 
 
-def _persistent_parts(node: Node) -> list[tuple[Memory | ClientStateStore, str]]:
+def _list_persistent_parts(node: Node) -> list[tuple[Memory | ClientStateStore, str]]:
     """Return a node's persistent client data, each part with its key in the context."""
     kept: list[tuple[Memory | ClientStateStore, str]] = [
         (one, _build_state_key(node.index, name)) for name, one in node.memories.items()
@@ -118,11 +118,11 @@ class StoredHost:
 
     def __call__(self, context: Context) -> Host:
         """Return this process's host."""
-        return _stored_host(self.plan, self.data, self.num_nodes)
+        return _get_cached_host(self.plan, self.data, self.num_nodes)
 
 
 @lru_cache(maxsize=1)  # a process serves one run at a time, so the previous host is released
-def _stored_host(plan: Any, data: Any, num_nodes: int) -> Host:
+def _get_cached_host(plan: Any, data: Any, num_nodes: int) -> Host:
     import ray
 
     return Host(ray.get(plan), ray.get(data), range(num_nodes))

@@ -25,7 +25,7 @@ from fedsim.backends.processes.transport import PackedValue, Packer
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_sources
-from fedsim.system.portable import kills_for_memory
+from fedsim.system.portable import count_oom_kills
 from fedsim.system.signals import get_stop_signals
 
 START_S = 300.0
@@ -56,7 +56,7 @@ class HostProcess:
                 number, succeeded, answer = pickle.loads(self.connection.recv_bytes())
                 self.answers[number] = succeeded, answer
 
-    def silent_s(self) -> float:
+    def seconds_since_heartbeat(self) -> float:
         """Return for how many seconds the host has sent no heartbeat."""
         heartbeat = False
         with suppress(BlockingIOError):
@@ -104,7 +104,7 @@ class ProcessHosts:
         self._own: ForkServer | None = None
         self._numbers = count(1)
         # This counts the whole machine, so only a later increase can concern our hosts.
-        self._killed_for_memory = kills_for_memory()
+        self._killed_for_memory = count_oom_kills()
         # A separate segment, which rounds do not overwrite, because a replacement host reads the data again.
         self._start_packer = Packer()
         # cloudpickle can serialize classes that are defined in the user's script.
@@ -155,7 +155,7 @@ class ProcessHosts:
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
             hung_s = hosted_grid.HUNG_S if place.ready else START_S
-            if place.silent_s() > hung_s:
+            if place.seconds_since_heartbeat() > hung_s:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hung_s:g} s")
         place.taken.add(reference)
         return place.answers[reference]
@@ -234,7 +234,7 @@ class ProcessHosts:
     def _diagnose_loss(self, host: int) -> LostError:
         """Find out why a host ended, and return the matching error."""
         code = self._zygote.stop_worker(self.places[host].process)
-        kills = kills_for_memory()
+        kills = count_oom_kills()
         # Require both signs: another process may have run out of memory, and a user may have killed the host.
         if kills > self._killed_for_memory and code == -signal.SIGKILL:
             self._killed_for_memory = kills

@@ -95,9 +95,8 @@ def serve(connection: Connection, pulse: int) -> None:
                 start, nodes, own_gpu = given
                 if own_gpu is not None:  # CUDA reads this when it initializes, which the fork server never does
                     os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
-                kind, plan, data = start.read(
-                    SharedMemoryReader()
-                )  # A separate reader keeps the data mapped for the whole run.
+                # A separate reader keeps the data mapped for the whole run.
+                kind, plan, data = start.read(SharedMemoryReader())
                 worker, answer = kind(plan, data, nodes), None
             else:
                 answer = getattr(worker, method)(*given)

@@ -59,21 +59,21 @@ def read_autoscaler_status() -> AutoscalerStatus | None:
     try:
         version_1 = client.internal_kv_get(ray_constants.DEBUG_AUTOSCALING_STATUS.encode(), None, timeout=TIMEOUT_S)
         if version_1:
-            return _version_1(json.loads(version_1))
+            return _read_v1_status(json.loads(version_1))
         messages: Any = autoscaler_pb2
-        return _version_2(messages.GetClusterStatusReply.FromString(client.get_cluster_status(TIMEOUT_S)))
+        return _read_v2_status(messages.GetClusterStatusReply.FromString(client.get_cluster_status(TIMEOUT_S)))
     except RayError:
         return None
 
 
-def _version_1(status: Mapping[str, Any]) -> AutoscalerStatus | None:
+def _read_v1_status(status: Mapping[str, Any]) -> AutoscalerStatus | None:
     report = status.get("autoscaler_report") or {}
     if all(UNMANAGED.fullmatch(kind) for kind in report.get("active_nodes", ())):
         return None
     return AutoscalerStatus(status["time"], bool(report.get("pending_nodes") or report.get("pending_launches")))
 
 
-def _version_2(reply: Any) -> AutoscalerStatus | None:
+def _read_v2_status(reply: Any) -> AutoscalerStatus | None:
     if not any(node.instance_id for node in reply.cluster_resource_state.node_states):
         return None
     state = reply.autoscaling_state

@@ -50,7 +50,7 @@ def check_reachable(address: str) -> None:
             raise ClusterLostError(text) from error
 
 
-def live_machines() -> dict[str, dict[str, Any]]:
+def list_live_machines() -> dict[str, dict[str, Any]]:
     """Return Ray's description of each live machine, by node ID."""
     import ray
 
@@ -58,7 +58,7 @@ def live_machines() -> dict[str, dict[str, Any]]:
     return {node["NodeID"]: node for node in nodes() if node["Alive"]}
 
 
-def dead_local_services() -> list[str]:
+def list_dead_services() -> list[str]:
     """Return the names of the Ray services that this process started and that have died.
 
     Some time after its raylet dies, Ray would kill this process without a message.
@@ -85,7 +85,7 @@ class ClusterLossDetector:
         """
         import ray
 
-        ended = dead_local_services()
+        ended = list_dead_services()
         if ended:
             raise self._build_loss_error(f"its {' and '.join(ended)} on this machine ended")
         now = time.monotonic()
@@ -98,7 +98,7 @@ class ClusterLossDetector:
             socket.create_connection((address, int(port)), 5.0).close()
         except OSError as error:
             raise self._build_loss_error(f"nothing answers at {address}:{port} ({error})") from error
-        if thoroughly and context.get_node_id() not in live_machines():
+        if thoroughly and context.get_node_id() not in list_live_machines():
             raise self._build_loss_error("Ray on this machine has ended")
 
     def _build_loss_error(self, why: str) -> ClusterLostError:
@@ -143,7 +143,7 @@ def count_hosts(
     each = {"CPU": 1.0, "GPU": gpus_per_host}
     needed = {**each, **resources}
     others = [{**each, **kind.resources} for kind in classes for _ in range(kind.hosts)]
-    fits, shortage = _hosts_that_fit(needed, others)
+    fits, shortage = _count_fitting_hosts(needed, others)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
         return min(fits, num_nodes)
     began = reported = time.monotonic()
@@ -152,7 +152,7 @@ def count_hosts(
         while True:
             # The status is read first, so that a machine that has just left the pending list is counted below.
             finished = not grow or growth.has_finished()
-            fits, shortage = _hosts_that_fit(needed, others)
+            fits, shortage = _count_fitting_hosts(needed, others)
             now = time.monotonic()
             timed_out = now - began >= capacity_s
             if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
@@ -168,7 +168,7 @@ def count_hosts(
             time.sleep(POLL_S)
 
 
-def _hosts_that_fit(needed: Mapping[str, float], others: Sequence[Mapping[str, float]]) -> tuple[int, str]:
+def _count_fitting_hosts(needed: Mapping[str, float], others: Sequence[Mapping[str, float]]) -> tuple[int, str]:
     """Return how many hosts fit beside the hosts `others`, and a description of the resource that limits them."""
     import ray
 

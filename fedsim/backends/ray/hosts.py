@@ -28,7 +28,7 @@ from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMe
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_sources
-from fedsim.system.portable import command_of, free_ram, kills_for_memory
+from fedsim.system.portable import count_oom_kills, free_ram, read_command_line
 
 ANSWER_S = 2.0
 """Time limit for reading a heartbeat from the cluster's control service."""
@@ -142,7 +142,7 @@ class RayHosts:
         self._type = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(actor)
         self._token = uuid4().hex
         self._watch = ray_cluster.ClusterLossDetector("`fedsim resume` continues from the last checkpoint")
-        self._killed_for_memory = kills_for_memory()
+        self._killed_for_memory = count_oom_kills()
         self._places: dict[int, tuple[int, str]] = {}
         self.beside: set[int] = set()
         self.reader = SharedMemoryReader()
@@ -213,7 +213,7 @@ class RayHosts:
             limit = min(value for value in (limit_s, self.limit_s, float("inf")) if value is not None)
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            if pulse.silent_s() > hosted_grid.HUNG_S:
+            if pulse.seconds_since_heartbeat() > hosted_grid.HUNG_S:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HUNG_S:g} s")
 
     def kept(self, reference: Any, host: int, doing: str) -> Any:
@@ -240,7 +240,7 @@ class RayHosts:
 
     def close(self) -> None:
         """Kill all hosts. If the local session has died, its cleanup kills them instead."""
-        for actor in [] if ray_cluster.dead_local_services() else self.actors:
+        for actor in [] if ray_cluster.list_dead_services() else self.actors:
             ray.kill(actor, no_restart=True)
         self.actors = []
         self._probe.close()
@@ -249,7 +249,7 @@ class RayHosts:
         return f"fedsim-pulse-{self._token}-{host}"
 
     def _start(self, host: int) -> Any:
-        self._departed_before[host] = _departed_machines()
+        self._departed_before[host] = _count_departed_machines()
         kind = self._type.options(resources=dict(self.resources[host]))
         return kind.remote(self.plan, self._data, self.nodes_of[host], self._build_host_key(host))
 
@@ -287,7 +287,7 @@ class RayHosts:
                 lost = self._build_loss_error(host, error)
                 if lost.kind == "out-of-memory":
                     raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
-                if _departed_machines() > self._departed_before[host]:
+                if _count_departed_machines() > self._departed_before[host]:
                     self._stop_host(host)
                     self.actors[host] = self._start(host)
                 elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
@@ -343,7 +343,7 @@ class RayHosts:
     def _build_loss_error(self, host: int, error: RayError) -> LostError:
         """Return the error for a dead host. It distinguishes running out of memory from other causes."""
         reason = " ".join(str(error).split())
-        kills = kills_for_memory()
+        kills = count_oom_kills()
         short = isinstance(error, OutOfMemoryError) or "low on memory" in reason or "OUT_OF_MEMORY" in reason
         if short or kills > self._killed_for_memory:
             self._killed_for_memory = kills
@@ -363,7 +363,7 @@ class _HeartbeatMonitor:
         self._last: bytes | None = None
         self._silence = SilenceTimer()
 
-    def silent_s(self) -> float:
+    def seconds_since_heartbeat(self) -> float:
         try:  # Without a time limit, a dead control service would block this call until Ray kills the driver.
             client: Callable[[], Any] = internal_kv.internal_kv_get_gcs_client
             beat = client().internal_kv_get(self._key.encode(), None, timeout=ANSWER_S)
@@ -384,12 +384,12 @@ def _find_node_address(node: str) -> str:
     )
 
 
-def _departed_machines() -> int:
+def _count_departed_machines() -> int:
     return sum(not machine["Alive"] for machine in _list_ray_nodes())
 
 
 def _kill_ray_process(process: int) -> None:
-    if "ray" in command_of(process):  # the ID may have been reused by another process
+    if "ray" in read_command_line(process):  # the ID may have been reused by another process
         with suppress(OSError):
             os.kill(process, signal.SIGKILL)
 

@@ -73,7 +73,7 @@ class RaySession:
         return str(self.folder / "session_latest" / "logs") if self.folder else "on the cluster"
 
 
-def temporary_root() -> str:
+def choose_temporary_root() -> str:
     """Return the first of `RAY_TMPDIR`, `TMPDIR` and /tmp that is writable and short enough for Ray's sockets."""
     for variable in ("RAY_TMPDIR", "TMPDIR"):
         if not os.environ.get(variable):
@@ -85,10 +85,10 @@ def temporary_root() -> str:
     return "/tmp"
 
 
-def local_resources(cpus: int) -> dict[str, int]:
+def build_local_resources(cpus: int) -> dict[str, int]:
     """Return the arguments of `ray.init` that keep a local session for `cpus` hosts within this process's limits."""
     # Ray starts one worker per CPU. It does not enforce the count, so more hosts than cores can be made to fit.
-    resources = {"num_cpus": max(cpus, portable.cores_here())}
+    resources = {"num_cpus": max(cpus, portable.count_usable_cores())}
     if cgroup.free_memory(portable.PROC) is not None:
         # Ray's default is 30% of the memory, but Ray does not see the limit of a Slurm job.
         size = min(0.3 * portable.free_ram(), 0.95 * portable.free_shared())
@@ -118,11 +118,11 @@ def open_ray_session(
     os.environ.update({name: os.environ.get(name, value) for name, value in PINNED.items()})
     import ray
 
-    folder = Path(tempfile.mkdtemp(prefix="fs-", dir=temporary_root())) if address == "local" else None
+    folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_temporary_root())) if address == "local" else None
     watcher = None if folder is None else _start_reaper(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:
-        options |= {**local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
+        options |= {**build_local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
     elif address != "auto":
         check_reachable(address)
     before = dict(os.environ)
@@ -136,7 +136,7 @@ def open_ray_session(
                 os.environ.pop(JOB_CONFIG, None)
                 _configure_ray_environment({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
                 start(folder, lambda: ray.init(address=address, **options), notice)
-            get_stop_signals().listen_again()  # ray.init has replaced the signal handlers
+            get_stop_signals().reinstall_handlers()  # ray.init has replaced the signal handlers
         yield RaySession(address, folder)
     except (ConnectionError, TimeoutError) as error:
         raise ClusterLostError(f"no Ray cluster at {address}: {error}") from error
@@ -149,7 +149,7 @@ def open_ray_session(
             raise CapacityError(f"Ray could not start: {error}") from error
         raise
     finally:
-        with get_stop_signals().deferring(), no_collection(), warnings.catch_warnings():
+        with get_stop_signals().deferring(), pausing_garbage_collection(), warnings.catch_warnings():
             warnings.simplefilter("ignore", ResourceWarning)  # Ray does not wait for the processes it ends
             ray.shutdown()
         if folder is not None and watcher is not None:
@@ -216,7 +216,7 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
                 if notice is not None and now - said > PATIENCE_S:
                     said = now
                     notice(f"waiting for Ray to start for {now - began:.0f} s", kind="waiting")
-                get_stop_signals().let_through()
+                get_stop_signals().raise_deferred_signal()
                 time.sleep(0.2)
 
     skipped: dict[str, Any] = dict.fromkeys(SKIPPED, lambda *_, **__: None)
@@ -288,7 +288,7 @@ def _start_reaper(folder: Path) -> subprocess.Popen[bytes]:
 
 
 @contextmanager
-def no_collection() -> Iterator[None]:
+def pausing_garbage_collection() -> Iterator[None]:
     """Pause the garbage collector while Ray shuts down.
 
     If another thread collects an object reference at that moment, the reference calls Ray's stopped core worker, and

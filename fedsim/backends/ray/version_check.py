@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any
 
-from fedsim.backends.ray.cluster import live_machines
+from fedsim.backends.ray.cluster import list_live_machines
 from fedsim.core import ClusterLostError
 from fedsim.system.versions import PACKAGES
 
@@ -79,21 +79,20 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     versions, own = VersionCheck(), ray.get_runtime_context().get_node_id()
     addresses = {
         node_id: machine["NodeManagerAddress"]
-        for node_id, machine in live_machines().items()
+        for node_id, machine in list_live_machines().items()
         if any(all(machine["Resources"].get(name, 0) >= amount for name, amount in need.items()) for need in needs)
     }
     if own in addresses:
         versions.check(own, addresses.pop(own), versions.driver)
-    task = ray.remote(num_cpus=0, max_retries=0)(
-        _by_value(read_installed_versions)
-    )  # no CPU, because other jobs may use them all
+    # no CPU, because other jobs may use them all
+    task = ray.remote(num_cpus=0, max_retries=0)(_copy_for_pickling(read_installed_versions))
     answers = {
         node_id: task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False)).remote(PACKAGES)
         for node_id in addresses
     }
     deadline = time.monotonic() + CHECK_S
     for node_id, answer in answers.items():
-        while node_id in live_machines():
+        while node_id in list_live_machines():
             try:
                 versions.check(node_id, addresses[node_id], ray.get(answer, timeout=1.0))
             except GetTimeoutError as error:
@@ -136,7 +135,7 @@ def read_installed_versions(packages: Mapping[str, str], ours: str = "fedsim") -
     return found
 
 
-def _by_value(function: Callable[..., Any]) -> Callable[..., Any]:
+def _copy_for_pickling(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a copy of a function that is pickled with its code instead of its import path."""
     assert isinstance(function, FunctionType)
     copy = FunctionType(function.__code__, {"__name__": "__main__"}, function.__name__, function.__defaults__)

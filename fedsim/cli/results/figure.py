@@ -58,7 +58,7 @@ def figure(
     )
     own = None if written is None else written.metrics.store
     with open_for_reading(store_for(what, store or own)) as opened:
-        rows = chosen(opened.runs(), what) if written is None else _of_scenario(opened.runs(), written.name)
+        rows = chosen(opened.runs(), what) if written is None else _find_runs_of_scenario(opened.runs(), written.name)
         drawn = CurveFigure(opened, tuple(rows), asked)
         parts, others = drawn.render_panels(kind) if each else {"": drawn.render(kind)}, drawn.not_counted
     for word, content in parts.items():
@@ -93,7 +93,7 @@ def _apply_options(written: Figure | None, given: dict[str, Any]) -> Figure:
     return asked
 
 
-def _of_scenario(rows: list[RunRow], name: str) -> list[RunRow]:
+def _find_runs_of_scenario(rows: list[RunRow], name: str) -> list[RunRow]:
     """Return the runs of the named scenario, including those of its comparisons and sweeps."""
     from fedsim.core import ScenarioError
 

@@ -45,7 +45,7 @@ def report(
             "svg": lambda: made.to_vector_figure("svg"),
         }
         atomic_write(out, written[kind]())
-    groups = len(made.grouped)
+    groups = len(made.run_groups)
     typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
     if made.not_counted:
         typer.echo(f"not counted: {made.not_counted}", err=True)

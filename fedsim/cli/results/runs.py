@@ -68,9 +68,8 @@ def runs(
     for place, one in enumerate(shown):
         first, last = _build_cells(rows[one.run])
         cells = (*first, *(column[place] for column in more.values()), *last)
-        table.add_row(
-            *(Text(escape_control_characters(cell)) for cell in cells)
-        )  # Text() stops Rich from reading names as markup.
+        # Text() stops Rich from reading names as markup.
+        table.add_row(*(Text(escape_control_characters(cell)) for cell in cells))
     console = Console()
     if not console.is_terminal:
         console = Console(width=10_000)  # Do not cut or wrap lines when the output is piped.

@@ -90,7 +90,7 @@ def new(
         raise ScenarioError(f"the folder {path.parent} does not exist; create it or pass another path with --out")
     quadratic = {"data": {"dataset": "quadratic", "centers": [[0.0]]}, "model": {"name": "point", "init": [0.0]}}
     from_dict({"name": name, "rounds": 1, **quadratic})  # Raises an error if the name is invalid.
-    schema = _schema_beside(path)
+    schema = _choose_schema_path(path)
     text = TEMPLATE.replace("<schema>", schema.name).replace("<file>", path.name)
     atomic_write(path, text.replace("<name>", _quote_for_yaml(name)).encode())
     typer.echo(f"wrote {path}; run it: fedsim run {path}")
@@ -99,7 +99,7 @@ def new(
         typer.echo(f"wrote {schema}; editors use it to complete and check the scenarios in this folder")
 
 
-def _schema_beside(path: Path) -> Path:
+def _choose_schema_path(path: Path) -> Path:
     """Return the schema path for a scenario: an existing fedsim `schema.json` next to it, or else `SCHEMA_FILE`."""
     shared = path.with_name("schema.json")
     ours = shared.is_file() and '"title": "fedsim scenario"' in shared.read_text(errors="replace")

@@ -87,9 +87,11 @@ def reproduce(
 def _print_verdicts(found: CardResult) -> None:
     form = ", quick form" if found.quick else ""
     typer.echo(f"\n{found.name}{form}: {found.card.title}")
-    wide = max(len(one.words) for one in found.claim_results)
+    wide = max(len(one.verdict_text) for one in found.claim_results)
     for one, row in zip(found.claim_results, found.claims.rows, strict=True):
-        typer.echo(f"  {one.words:<{wide}}  {one.claim.says}\n  {'':<{wide}}  {row[4]}: {row[2]}, {row[3]} seeds")
+        typer.echo(
+            f"  {one.verdict_text:<{wide}}  {one.claim.says}\n  {'':<{wide}}  {row[4]}: {row[2]}, {row[3]} seeds"
+        )
 
 
 def _print_cards() -> None:

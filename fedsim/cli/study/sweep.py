@@ -64,15 +64,15 @@ def sweep(
     typer.echo(f"\n{_build_table(found).as_text()}\n\n{found.folder}/: {TABLE}, and a folder for each run")
     for reason in found.anew:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_failed((point.words, point.outcome) for point in found.failed if point.outcome is not None)
-    print_empty((point.words, point.outcome) for point in found.points)
+    print_failed((point.settings_text, point.outcome) for point in found.failed if point.outcome is not None)
+    print_empty((point.settings_text, point.outcome) for point in found.points)
     if found.exit_code:
         raise typer.Exit(found.exit_code)
 
 
 def _print_point(point: GridPoint) -> None:
     assert point.outcome is not None, "only finished runs are reported"
-    print_outcome(point.words, point.outcome)
+    print_outcome(point.settings_text, point.outcome)
 
 
 def _describe_best_trial(found: Sweep) -> str:
@@ -80,7 +80,7 @@ def _describe_best_trial(found: Sweep) -> str:
     from fedsim.analysis.tables import format_axis_value
 
     assert found.judge is not None, "called only after a search"
-    number, ended = found.judge.best, [one.how for one in found.judge.trials.values()]
+    number, ended = found.judge.best_trial, [one.status for one in found.judge.trials.values()]
     counts = ", ".join(f"{ended.count(how)} {how}" for how in dict.fromkeys(ended))
     if number is None or found.best is None:
         return f"no trial finished ({counts})"

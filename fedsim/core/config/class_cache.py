@@ -13,7 +13,7 @@ T = TypeVar("T")
 _caches: list[_lru_cache_wrapper[object]] = []
 
 
-def of_class(function: Callable[[type], T]) -> _lru_cache_wrapper[T]:
+def cache_per_class(function: Callable[[type], T]) -> _lru_cache_wrapper[T]:
     """Cache a function's result for each class until `clear_class_caches` is called."""
     cached = lru_cache(maxsize=512)(function)
     _caches.append(cached)

@@ -21,7 +21,7 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from fedsim.core.config.annotations import get_item_type
-from fedsim.core.config.class_cache import of_class
+from fedsim.core.config.class_cache import cache_per_class
 from fedsim.core.errors import InputsChangedError, ScenarioError
 
 Signature = tuple[int, int, int, int]
@@ -84,7 +84,7 @@ _sent: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
 
 
 @contextmanager
-def sent_along(root: str | os.PathLike[str], home: str) -> Iterator[None]:
+def using_transferred_files(root: str | os.PathLike[str], home: str) -> Iterator[None]:
     """Read input files from the copies that another machine sent. They lie under `root`, at their original paths.
 
     `home` is the home folder on that machine.
@@ -132,13 +132,15 @@ def get_input_marker(annotation: Any) -> Reads | None:
     return Reads() if annotation is Path else None
 
 
-@of_class
-def types_of(cls: type) -> Mapping[str, Any]:
+@cache_per_class
+def get_field_types(cls: type) -> Mapping[str, Any]:
     """Return the types of a config's fields, including their `Annotated` metadata."""
     return get_type_hints(cls, include_extras=True)
 
 
-def files_of(config: Any, folder: str, key: tuple[str, ...] = (), annotation: Any = Any) -> Iterator[InputFile]:
+def iterate_input_files(
+    config: Any, folder: str, key: tuple[str, ...] = (), annotation: Any = Any
+) -> Iterator[InputFile]:
     """Yield every input file of a config and its nested configs. `annotation` is the type of the enclosing field."""
     if is_dataclass(config) and not isinstance(config, type):
         named: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
@@ -147,14 +149,18 @@ def files_of(config: Any, folder: str, key: tuple[str, ...] = (), annotation: An
             if one.name in named:
                 yield from (InputFile(where, role, path) for role, path in named[one.name].items())
             elif not one.metadata.get("internal"):
-                yield from files_of(getattr(config, one.name), folder, where, types_of(type(config))[one.name])
+                yield from iterate_input_files(
+                    getattr(config, one.name), folder, where, get_field_types(type(config))[one.name]
+                )
     elif isinstance(config, Mapping):
         for name, value in config.items():
-            yield from files_of(value, folder, (*key, str(name)), get_item_type(annotation, name))
+            yield from iterate_input_files(value, folder, (*key, str(name)), get_item_type(annotation, name))
     elif isinstance(config, list | tuple):
         for number, value in enumerate(config):
             if not isinstance(value, int | float):  # skip numbers quickly, because their lists can be long
-                yield from files_of(value, folder, (*key, str(number)), get_item_type(annotation, str(number)))
+                yield from iterate_input_files(
+                    value, folder, (*key, str(number)), get_item_type(annotation, str(number))
+                )
     elif isinstance(found := placed(config, annotation, folder), Path):
         yield InputFile(key, "", found)
 
@@ -175,7 +181,7 @@ def placed(value: Any, annotation: Any, folder: str) -> Any:
     if isinstance(value, list | tuple):
         return type(value)(placed(one, get_item_type(annotation, str(k)), folder) for k, one in enumerate(value))
     if is_dataclass(value) and not isinstance(value, type):
-        kinds = {one.name: types_of(type(value))[one.name] for one in fields(value) if one.init}
+        kinds = {one.name: get_field_types(type(value))[one.name] for one in fields(value) if one.init}
         held = {name: kind for name, kind in kinds.items() if _may_hold_paths(kind)}
         return replace(value, **{name: placed(getattr(value, name), kind, folder) for name, kind in held.items()})
     return value
@@ -199,7 +205,7 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
     path, sent = os.path.abspath(file.path), _sent.get()
     if sent is not None:  # record the path that the file has on the original machine
         path = path.removeprefix(sent[0])
-    place, signed = resolve_local_path(path), _tree_signature if file.role.endswith(TREE) else read_signature
+    place, signed = resolve_local_path(path), _read_folder_signature if file.role.endswith(TREE) else read_signature
     try:
         for _ in range(ATTEMPTS):
             now = signed(place)
@@ -221,7 +227,7 @@ def read_signature(path: str) -> Signature:
     return found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino
 
 
-def files_below(folder: str, prefix: str = "") -> Iterator[str]:
+def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
     """Yield the relative paths of all files below a folder, sorted by name. Hidden files and folders are skipped."""
     with os.scandir(folder) as entries:
         found = sorted(
@@ -229,16 +235,16 @@ def files_below(folder: str, prefix: str = "") -> Iterator[str]:
         )
     for name, is_folder in found:
         if is_folder:
-            yield from files_below(os.path.join(folder, name), f"{prefix}{name}/")
+            yield from iterate_files(os.path.join(folder, name), f"{prefix}{name}/")
         else:
             yield prefix + name
 
 
-def _tree_signature(folder: str) -> Signature:
+def _read_folder_signature(folder: str) -> Signature:
     """Return the total size and the latest times of the files below a folder, and a hash of their signatures."""
     size = changed = touched = 0
     found = sha256()
-    for name in files_below(folder):
+    for name in iterate_files(folder):
         try:
             one = read_signature(os.path.join(folder, name))
         except OSError as error:
@@ -255,7 +261,7 @@ def _is_settled(found: Signature) -> bool:
 def _hash_path(path: str, state: Signature) -> str:
     if os.path.isdir(path):
         found = sha256()
-        for name in files_below(path):
+        for name in iterate_files(path):
             found.update(os.fsencode(f"{name}\0{_hash_path(os.path.join(path, name), state)}"))
         return found.hexdigest()
     with open(path, "rb") as stream:

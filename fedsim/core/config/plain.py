@@ -27,7 +27,7 @@ def plain_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
         return {
             name: plain_value(inner, later=later, preset=preset)
             for name, inner in options(value, preset=preset).items()
-            if later or not _at_default(known[name], inner)
+            if later or not _is_default(known[name], inner)
         }
     if isinstance(value, Mapping):
         return {key: plain_value(inner, later=later, preset=preset) for key, inner in value.items()}
@@ -53,10 +53,10 @@ def options(config: Any, *, preset: bool = False) -> dict[str, Any]:
     return {name: value for name, value in held.items() if name not in said or value != said[name]}
 
 
-def in_short(value: Any) -> str:
+def format_short_value(value: Any) -> str:
     """Format an option's value for a short label.
 
-    >>> in_short(0.50), in_short(None), in_short((0.5,) * 60)
+    >>> format_short_value(0.50), format_short_value(None), format_short_value((0.5,) * 60)
     ('0.5', 'null', '[60 values]')
     """
     if isinstance(value, bool | None):
@@ -103,5 +103,5 @@ def _get_field_default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def _at_default(field: Field[Any], value: Any) -> bool:
+def _is_default(field: Field[Any], value: Any) -> bool:
     return bool(field.metadata.get("later") and value == _get_field_default(field))

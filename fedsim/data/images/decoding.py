@@ -77,7 +77,7 @@ class ImageReader:
                     raise ExampleError(limit)
                 ImageOps.exif_transpose(image, in_place=True)
                 image.load()
-            return _in_rgb(image)
+            return _convert_to_rgb(image)
         except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
             raise ExampleError(limit) from error
         except (OSError, ValueError, SyntaxError, EOFError) as error:
@@ -87,7 +87,7 @@ class ImageReader:
             raise ExampleError(f"{self.describe(row)} {text}") from error
 
 
-def _in_rgb(image: Image.Image) -> Image.Image:
+def _convert_to_rgb(image: Image.Image) -> Image.Image:
     if image.mode in ("I", "F"):
         raise ValueError("32-bit pixels have no fixed range")
     if image.mode.startswith("I;16"):  # Pillow would clip these values at 255.

@@ -13,7 +13,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import TREE, InputPath, files_below, place_of
+from fedsim.core.config.inputs import TREE, InputPath, iterate_files, place_of
 from fedsim.data.lazy import Array, LazyData, row_numbers, with_reader
 from fedsim.data.partitioned import hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
@@ -149,7 +149,7 @@ def _find_images(key: str, place: Path, skipped: list[str] | None = None) -> Ite
     """
     first: list[str] = []
     try:
-        for name in files_below(str(place)):
+        for name in iterate_files(str(place)):
             if not name.lower().endswith(EXTENSIONS):
                 if skipped is not None and "/" in name:
                     skipped.append(name)

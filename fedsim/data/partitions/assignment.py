@@ -37,7 +37,7 @@ def check_enough_examples(examples: int, clients: int, least: int) -> None:
         )
 
 
-def by_label(labels: Ints, seed: int) -> Ints:
+def sort_by_label(labels: Ints, seed: int) -> Ints:
     """Return the example indices sorted by label, in random order within each label."""
     shuffled = stream(seed, "partition.shuffle").permutation(len(labels))
     return shuffled[np.argsort(labels[shuffled], kind="stable")]
@@ -50,7 +50,7 @@ def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
     return np.minimum(np.searchsorted(np.cumsum(shares), places, side="right"), len(shares) - 1).astype(np.int64)
 
 
-def top_up(owners: Ints, clients: int, least: int, seed: int) -> Ints:
+def fill_small_clients(owners: Ints, clients: int, least: int, seed: int) -> Ints:
     """Move random examples from the largest clients until each has `least`. The donors' final sizes differ by <= 1."""
     counts = np.bincount(owners, minlength=clients)
     missing = np.maximum(least - counts, 0)

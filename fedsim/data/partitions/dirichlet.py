@@ -9,7 +9,13 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, assign_by_shares, by_label, check_enough_examples, top_up
+from fedsim.data.partitions.assignment import (
+    Ints,
+    assign_by_shares,
+    check_enough_examples,
+    fill_small_clients,
+    sort_by_label,
+)
 from fedsim.data.partitions.config import Dealing
 
 
@@ -30,7 +36,7 @@ class Dirichlet(Dealing):
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         check_enough_examples(len(labels), clients, self.min_examples)
-        order = by_label(labels, seed)
+        order = sort_by_label(labels, seed)
         owners = np.empty(len(labels), np.int64)
         start = 0
         for label, count in enumerate(np.bincount(labels).tolist()):
@@ -38,7 +44,7 @@ class Dirichlet(Dealing):
                 shares = stream(seed, "partition.dirichlet", label).dirichlet(np.full(clients, self.alpha))  # (N,)
                 owners[order[start : start + count]] = assign_by_shares(count, shares)
                 start += count
-        return top_up(owners, clients, self.min_examples, seed)
+        return fill_small_clients(owners, clients, self.min_examples, seed)
 
     @property
     def by_label(self) -> bool:

@@ -12,7 +12,7 @@ from fedsim.core.rng import digest
 from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, options_of
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, read_plugin_options
 from fedsim.plugins.reference import PluginRef
 
 ROW = "row"
@@ -29,7 +29,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     `num_partitions` is set to the number of clients, and the labels are passed in the column `partition_by` (default
     `label`). Unless a seed is given, it is derived from the run's seed. Examples in no partition are left out.
     """
-    options, named = options_of(extension_point, plugin_ref, without=("num_partitions",))
+    options, named = read_plugin_options(extension_point, plugin_ref, without=("num_partitions",))
     ours = {"partition_by": "label", "seed": None}
     passed = tuple(replace(one, default=ours.get(one.name, one.default)) for one in options)
 

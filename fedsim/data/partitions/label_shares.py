@@ -10,7 +10,7 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples, top_up
+from fedsim.data.partitions.assignment import Ints, check_enough_examples, fill_small_clients, sort_by_label
 from fedsim.data.partitions.config import Dealing
 
 
@@ -41,7 +41,9 @@ class LabelShares(Dealing):
         check_enough_examples(len(labels), clients, self.min_examples)
         classes = int(labels.max()) + 1
         shares = stream(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
-        return top_up(divide_by_shares(labels, shares, by_label(labels, seed)), clients, self.min_examples, seed)
+        return fill_small_clients(
+            divide_by_shares(labels, shares, sort_by_label(labels, seed)), clients, self.min_examples, seed
+        )
 
     @property
     def by_label(self) -> bool:

@@ -11,7 +11,12 @@ from fedsim.data.partitions import hub_partitioner
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.config import Dealing
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    build_mismatch_error,
+    build_plugin_config,
+    read_plugin_options,
+)
 from fedsim.plugins.reference import PluginRef
 
 GIVEN = ("labels", "clients", "seed")
@@ -29,7 +34,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         raise build_mismatch_error(extension_point, plugin_ref)
     ready = not is_class and owners is not target  # An existing instance.
     options, named = (
-        ((), frozenset[str]()) if ready else options_of(extension_point, plugin_ref, without=() if is_class else GIVEN)
+        ((), frozenset[str]())
+        if ready
+        else read_plugin_options(extension_point, plugin_ref, without=() if is_class else GIVEN)
     )
     try:
         if owners is not target:
@@ -63,13 +70,13 @@ def _check_owners(found: Any, examples: int, clients: int, plugin_ref: PluginRef
     if owners.shape != (examples,) or owners.dtype.kind not in "iu":
         got = f"{owners.dtype} of shape {owners.shape}"
         raise PluginError(
-            f"{plugin_ref.text}: {plugin_ref.place}: owners must be whole numbers of shape ({examples},), got {got}"
+            f"{plugin_ref.text}: {plugin_ref.location}: owners must be whole numbers of shape ({examples},), got {got}"
         )
     held = np.bincount(owners[(owners >= 0) & (owners < clients)], minlength=clients)
     if held.sum() < examples:
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: owners must lie in 0 to {clients - 1}")
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: owners must lie in 0 to {clients - 1}")
     if not held.all():
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: client {int(np.argmin(held))} gets no example")
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: client {int(np.argmin(held))} gets no example")
     return owners.astype(np.int64)
 
 

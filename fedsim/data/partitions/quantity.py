@@ -9,7 +9,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, assign_by_shares, check_enough_examples, top_up
+from fedsim.data.partitions.assignment import Ints, assign_by_shares, check_enough_examples, fill_small_clients
 from fedsim.data.partitions.config import Dealing
 
 
@@ -32,7 +32,7 @@ class Quantity(Dealing):
         owners[stream(seed, "partition.shuffle").permutation(len(labels))] = assign_by_shares(
             len(labels), sizes / sizes.sum()
         )
-        return top_up(owners, clients, self.min_examples, seed)
+        return fill_small_clients(owners, clients, self.min_examples, seed)
 
     @property
     def least(self) -> int:

@@ -9,7 +9,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples
+from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label
 from fedsim.data.partitions.config import Dealing
 
 
@@ -32,7 +32,7 @@ class Shards(Dealing):
         # Each client id occurs `per_client` times.
         shard_owners = stream(seed, "partition.shards").permutation(shards) % clients
         owners = np.empty(len(labels), np.int64)
-        owners[by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
+        owners[sort_by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
         return owners
 
     @property

@@ -9,7 +9,7 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples
+from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label
 from fedsim.data.partitions.config import Dealing
 
 
@@ -34,7 +34,7 @@ class Similarity(Dealing):
         shuffled = stream(seed, "partition.similarity").permutation(count)
         rest = np.ones(count, bool)
         rest[shuffled[:alike]] = False
-        order = by_label(labels, seed)
+        order = sort_by_label(labels, seed)
         ids = np.arange(clients)
         block = (count - alike) // clients + (ids < (count - alike) % clients)
         whole = count // clients + (ids < count % clients)

@@ -10,7 +10,13 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, assign_by_shares, by_label, check_enough_examples, top_up
+from fedsim.data.partitions.assignment import (
+    Ints,
+    assign_by_shares,
+    check_enough_examples,
+    fill_small_clients,
+    sort_by_label,
+)
 from fedsim.data.partitions.config import Dealing
 
 
@@ -47,7 +53,7 @@ class TwoTier(Dealing):
         if not 0 < fast < clients:
             text = f"{self.share:g} of {clients} clients leaves one tier empty; choose a share closer to 0.5"
             raise ScenarioError(f"data.partition.share: {text}")
-        order = by_label(labels, seed)
+        order = sort_by_label(labels, seed)
         owners = np.empty(len(labels), np.int64)
         start = 0
         for label, count in enumerate(np.bincount(labels).tolist()):
@@ -59,7 +65,7 @@ class TwoTier(Dealing):
                 shares = np.concatenate([part * draw for part, draw in zip(between, inside, strict=True)])
                 owners[order[start : start + count]] = assign_by_shares(count, shares)
                 start += count
-        return top_up(owners, clients, self.min_examples, seed)
+        return fill_small_clients(owners, clients, self.min_examples, seed)
 
     @property
     def by_label(self) -> bool:

@@ -51,7 +51,7 @@ def partition_arrays(
     ScenarioError : an array is missing, holds NaN, or has a wrong type, shape or length.
     """
     column = partition.column if isinstance(partition, Natural) else None
-    for key, message in array_problems(arrays, source, column, arrays if names is None else names):
+    for key, message in check_arrays(arrays, source, column, arrays if names is None else names):
         raise ScenarioError(f"data.{key}: {message}")
     for key, message in scale_problems(arrays, source) if divisor is None else ():
         raise ScenarioError(f"data.{key}: {message}")
@@ -96,7 +96,7 @@ def partition_arrays(
     return replace(partitioned, values=known.values if texts is None else texts, has_masked_targets=known.masked)
 
 
-def array_problems(
+def check_arrays(
     arrays: Mapping[str, Array | ArrayHeader], source: str, column: str | None, names: Iterable[str]
 ) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for arrays that are missing, or have a wrong type, shape or length.
@@ -109,10 +109,10 @@ def array_problems(
         yield "path", f"{source} lacks {' and '.join(missing)}; it holds {', '.join(names) or 'nothing'}"
     for name in needed:
         if name in arrays:
-            found = _feature_problem(arrays, name) if name.startswith("x") else _label_problem(arrays, name)
+            found = _check_features(arrays, name) if name.startswith("x") else _label_problem(arrays, name)
             yield from (("path", f"{source}: {text}") for text in found)
     if column is not None and column in arrays and "y" in arrays:
-        for text in _column_problem(arrays, column, source):
+        for text in _check_column(arrays, column, source):
             yield "partition.column", text
     if not missing and len(needed) == 4:
         x, x_test = arrays["x"], arrays["x_test"]
@@ -161,23 +161,23 @@ def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[s
     found = dict(arrays)
     for name in ("x", "x_test"):
         if name in arrays:
-            for text in layout_problems(arrays[name], name):
+            for text in check_image_layout(arrays[name], name):
                 raise ScenarioError(f"data.layout: {text}")
             if layout == "channels_last" and arrays[name].ndim == 4:
                 found[name] = np.ascontiguousarray(np.moveaxis(arrays[name], -1, 1))
     return found
 
 
-def layout_problems(array: Array | ArrayHeader, name: str) -> Iterator[str]:
+def check_image_layout(array: Array | ArrayHeader, name: str) -> Iterator[str]:
     """Yield a message if an array does not hold images."""
     if array.ndim not in (3, 4):
         yield f"is for images, which have three or four axes, but {name} has the shape {array.shape}; remove it"
 
 
-def _feature_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
+def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     x = arrays[name]
     if x.dtype.hasobject:
-        yield _python_objects(name, "float")
+        yield _describe_python_objects(name, "float")
     elif x.dtype.kind not in "fiub" or x.ndim == 0 or 0 in x.shape:
         yield f"{name} should be numbers, shape (n, ...), got {_describe_array(x)}"
 
@@ -185,7 +185,7 @@ def _feature_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> It
 def _label_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     y, x = arrays[name], arrays.get(name.replace("y", "x", 1))
     if y.dtype.hasobject:
-        yield _python_objects(name, "int")
+        yield _describe_python_objects(name, "int")
     elif y.dtype.kind not in "fiub" or y.ndim == 0 or 0 in y.shape:
         advice = (
             f"; convert them to integers with numpy.unique({name}, return_inverse=True)[1]"
@@ -197,16 +197,16 @@ def _label_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iter
         yield f"{x.shape[0]} examples but {y.shape[0]} labels in {name}"
 
 
-def _column_problem(arrays: Mapping[str, Array | ArrayHeader], name: str, source: str) -> Iterator[str]:
+def _check_column(arrays: Mapping[str, Array | ArrayHeader], name: str, source: str) -> Iterator[str]:
     values, length = arrays[name], (arrays["y"].shape or (0,))[0]
     if values.dtype.hasobject:
-        yield f"{source}: {_python_objects(name, 'str')}"
+        yield f"{source}: {_describe_python_objects(name, 'str')}"
     elif values.dtype.kind not in "fiubUS" or values.shape != (length,):
         wanted = f"should be integers or text of shape ({length},)"
         yield f"{name} in {source} {wanted}, got {_describe_array(values)}"
 
 
-def _python_objects(name: str, kind: str) -> str:
+def _describe_python_objects(name: str, kind: str) -> str:
     return f"{name} holds Python objects; save it with .astype({kind})"
 
 
@@ -227,7 +227,7 @@ def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tok
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
         if not np.isfinite(x).all():
-            raise ScenarioError(f"data.path: {source}: {not_finite(name, _find_first_nonfinite_row(x))}")
+            raise ScenarioError(f"data.path: {source}: {describe_nonfinite_value(name, _find_first_nonfinite_row(x))}")
     if x.ndim == 1:
         return x[:, None]
     return x[:, None] if x.ndim == 3 else x
@@ -251,7 +251,7 @@ def find_imprecise_columns(x: Array) -> Any:
     return (spread < 1e-6 * size) & (spread > 1e-12 * size)
 
 
-def not_finite(name: str, row: int) -> str:
+def describe_nonfinite_value(name: str, row: int) -> str:
     """Return the message for an array with a value that is not a finite float32."""
     return f"{name} holds NaN or infinite numbers, first in row {row}; fill them, or leave such rows out"
 

@@ -17,7 +17,7 @@ MOST = 1 << 28
 _CHUNK_BYTES = 1 << 22
 
 
-def first_broken(path: Path, name: str) -> tuple[int, float] | None:
+def find_first_nonfinite(path: Path, name: str) -> tuple[int, float] | None:
     """Return the row and value of the first number that is not a finite float32 (NaN, infinity, 1e39), or None."""
     for start, values, row_of in _iterate_chunks(path, name):
         if values.dtype.kind != "f":
@@ -30,7 +30,7 @@ def first_broken(path: Path, name: str) -> tuple[int, float] | None:
     return None
 
 
-def like_bytes(path: Path, name: str) -> bool:
+def looks_like_pixels(path: Path, name: str) -> bool:
     """Return whether an array looks like pixels: whole numbers from 0 to 255, some of them above 127."""
     largest = 0
     for _, values, _ in _iterate_chunks(path, name):

@@ -10,13 +10,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.frames import CLIENT, ColumnNames, arrays_of
+from fedsim.data.reading.frames import CLIENT, ColumnNames, convert_frame
 from fedsim.plugins.content_hash import as_array, is_array, is_dataset, is_frame, is_hub, is_items
 from fedsim.plugins.dataset_cache import (
     CachedItems,
-    counted_together,
     drop_cached_items,
     get_cached_items,
+    summing_loaded_sizes,
     warn_if_large,
 )
 from fedsim.plugins.errors import InvalidPluginError
@@ -72,7 +72,7 @@ def convert_dataset(found: Any, columns: ColumnNames, owner: str = "client") -> 
             f"`{name}` applies only to a DataFrame or Hugging Face dataset, but these data have no columns; remove "
             "the key"
         )
-    with counted_together():
+    with summing_loaded_sizes():
         one = _convert_to_arrays(found, columns)
     _reject_unknown_names(one.arrays, owner)
     if owner in one.arrays and _is_text(one.arrays[owner]):  # pandas holds text as Python objects.
@@ -278,12 +278,12 @@ def _with_targets(x: Any, y: Any) -> Any:
 
 def _convert_frame(found: Any, columns: ColumnNames) -> GivenArrays:
     found = found.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
-    columns = checked_columns(columns, list(found.columns), "a frame")
-    arrays, numbers, names = arrays_of(found, columns, "the frame", lambda row: f"row {row}", "dataset")
+    columns = resolve_columns(columns, list(found.columns), "a frame")
+    arrays, numbers, names = convert_frame(found, columns, "the frame", lambda row: f"row {row}", "dataset")
     return GivenArrays(arrays, numbers, natural=columns.client is not None, names=names)
 
 
-def checked_columns(columns: ColumnNames, held: Sequence[Any], what: str) -> ColumnNames:
+def resolve_columns(columns: ColumnNames, held: Sequence[Any], what: str) -> ColumnNames:
     """Return `columns` with the default label filled in. `held` are the columns of the table, which `what` names.
 
     Raises
@@ -338,7 +338,7 @@ def feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str
     return names
 
 
-def announce_rows(table: Any) -> None:
+def warn_if_rows_are_large(table: Any) -> None:
     """Warn if decoding all rows of a Hugging Face dataset would take much memory."""
     if len(table) > 1:
         warn_if_large(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
@@ -346,12 +346,12 @@ def announce_rows(table: Any) -> None:
 
 def _convert_hub_dataset(found: Any, columns: ColumnNames) -> GivenArrays:
     held = list(found.column_names)
-    columns = checked_columns(columns, held, "a dataset")
+    columns = resolve_columns(columns, held, "a dataset")
     label = columns.label
     assert label is not None
     wanted = list(dict.fromkeys([*(columns.features or held), label, *([columns.client] if columns.client else [])]))
     table = found.select_columns(wanted).with_format("numpy")
-    announce_rows(table)
+    warn_if_rows_are_large(table)
     rows = table[:]
     read = {name: np.asarray(rows[name]) for name in wanted}
     names = feature_columns(read, columns)

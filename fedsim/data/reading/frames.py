@@ -42,7 +42,7 @@ class ColumnNames:
     client: str | None = None
 
 
-def arrays_of(
+def convert_frame(
     frame: pd.DataFrame, columns: ColumnNames, source: str, where: Callable[[int], str], key: str = "path"
 ) -> tuple[dict[str, Any], bool, tuple[str, ...]]:
     """Return the arrays x, y and client, whether y holds regression targets, and the names of the features.
@@ -62,7 +62,7 @@ def arrays_of(
     names = _select_features(frame, columns, source, where, key)
     arrays: dict[str, Any] = {"x": frame[names].to_numpy(np.float32), "y": y}
     if columns.client is not None:
-        arrays[CLIENT] = _client_ids(frame[columns.client], source, where)
+        arrays[CLIENT] = _read_client_ids(frame[columns.client], source, where)
     return arrays, numbers, tuple(names)
 
 
@@ -83,7 +83,7 @@ def _select_features(
     names = list(columns.features or (name for name in others if is_numeric(frame[name])))
     left = () if columns.features else [n for n in others if is_string_dtype(frame[n]) or frame[n].dtype == object]
     for name in left:
-        row, value, share = _first_text(frame[name])
+        row, value, share = _find_first_text_cell(frame[name])
         if share == 0 and not any(isinstance(one, str) for one in frame[name]) and frame[name].notna().any():
             _reject_missing(frame[name], source, where, named)  # booleans with missing values
         elif 0 < share < 0.5 and str(value).strip():
@@ -98,7 +98,7 @@ def _select_features(
     for place, name in enumerate(names):
         key = named if columns.features is None else f"features.{place}"
         if not is_numeric(frame[name]):
-            row, value, _ = _first_text(frame[name])
+            row, value, _ = _find_first_text_cell(frame[name])
             text = f"the column {name!r} of {source} holds text, first {value!r} in {where(row)}"
             raise ScenarioError(f"data.{key}: {text}")
         _reject_missing(frame[name], source, where, key)
@@ -126,7 +126,7 @@ def _read_targets(column: pd.Series[Any], source: str, where: Callable[[int], st
     return column.astype(str).to_numpy(str), False
 
 
-def _client_ids(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> Any:
+def _read_client_ids(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> Any:
     _reject_missing(column, source, where, "client")
     if not is_numeric(column):
         return column.astype(str).to_numpy(str)
@@ -170,7 +170,7 @@ def with_float_decimals(frame: pd.DataFrame) -> pd.DataFrame:
     return frame.assign(**converted) if converted else frame
 
 
-def _first_text(column: pd.Series[Any]) -> tuple[int, Any, float]:
+def _find_first_text_cell(column: pd.Series[Any]) -> tuple[int, Any, float]:
     """Return the row and the value of the first cell that is not a number, and the share of such cells."""
     from pandas import to_numeric
 

@@ -23,7 +23,7 @@ from fedsim.data.reading.table_file import Column, TableFile
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.tabular.cells import matching_columns
 from fedsim.tabular.header import normalize_text
-from fedsim.tabular.numbers import Mask, Vector, plain_number
+from fedsim.tabular.numbers import Mask, Vector, normalize_number
 
 Ints = npt.NDArray[np.int64]
 Missing = Literal["error", "drop", "impute"]
@@ -115,7 +115,7 @@ def find_column(file: TableFile, name: str, key: str) -> int:
         raise ColumnError("path", f"{file.path} has two columns called {name!r}; rename one")
     if not found:
         hint = did_you_mean(name, file.names) or f"; it has {format_names([one[:40] for one in file.names])}"
-        if file.lines is not None and any(plain_number(one, "point") not in (None, "nan") for one in file.names):
+        if file.lines is not None and any(normalize_number(one, "point") not in (None, "nan") for one in file.names):
             hint += "; if the file has no header, name its columns in `data.columns`"
         raise ColumnError(key, f"{file.path} has no column {name!r}{hint}")
     return found[0]
@@ -151,7 +151,7 @@ class TableParser:
         label = unlabeled if label_index is None else self._parse_label(self._read_column(label_index))
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
         features, dropped = (self._read_texts if self.texts else self._select_features)({label_index, client_index})
-        keep = self._complete_rows(features, label, client)
+        keep = self._select_complete_rows(features, label, client)
         if not keep.all():
             features = [replace(one, values=one.values[keep]) for one in features]
             label = replace(label, values=label.values[keep])
@@ -164,7 +164,7 @@ class TableParser:
         """Return a column of the first file, followed by the column of the same name in the test file."""
         main, *others = self.files
         more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
-        return reduce(Column.followed_by, more, main.column(index))
+        return reduce(Column.concatenate, more, main.column(index))
 
     def _describe_row(self, row: int) -> str:
         main = self.files[0]
@@ -210,7 +210,7 @@ class TableParser:
                 dropped |= {} if name.startswith(UNNAMED) else {name: "empty"}
             elif name.startswith(UNNAMED):
                 dropped[name] = "unnamed, like a saved index"
-            elif self.features is None and column.is_text.any() and self._number_problem(column) is None:
+            elif self.features is None and column.is_text.any() and self._check_mostly_numeric(column) is None:
                 dropped[name] = f"text, as {_format_example_cell(column, int(column.is_text.argmax()))}"
             else:
                 features.append(
@@ -225,7 +225,7 @@ class TableParser:
             self._warnings.append(("features", f"columns not used: {names}" + (f"; {advice}" if has_text else "")))
         return features, dropped
 
-    def _number_problem(self, column: Column) -> str | None:
+    def _check_mostly_numeric(self, column: Column) -> str | None:
         """Return a message if a column with text is probably meant as numbers."""
         cells, rows = column.cells(), np.flatnonzero(column.is_text)
         first = f"{_format_example_cell(column, int(rows[0]))} in {self._describe_row(int(rows[0]))}"
@@ -242,7 +242,7 @@ class TableParser:
         if not column.is_text.any():
             return self._numeric_feature(column, key)
         texts, codes = _find_distinct_cells(column.cells())
-        problem = self._number_problem(column)
+        problem = self._check_mostly_numeric(column)
         if problem is not None:
             if self.features is None or not has_few_values(len(texts), len(codes)):
                 raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
@@ -284,7 +284,9 @@ class TableParser:
         has_decimals = np.array([bool(re.search(rf"[{mark}]|\d[eE]", text)) for text in texts])
         written, written_numbers = np.array(texts, object), numbers.copy()
         for old, new in self.rename_labels.items():
-            matches = (written == normalize_text(old)) | (written_numbers == float(plain_number(old, "point") or "nan"))
+            matches = (written == normalize_text(old)) | (
+                written_numbers == float(normalize_number(old, "point") or "nan")
+            )
             if not matches.any():
                 self._warnings.append(("rename_labels", f"the label {old!r} does not occur"))
             for index in np.flatnonzero(matches):
@@ -340,7 +342,9 @@ class TableParser:
             message = f"these {what} count as different, but differ only in case or a final period"
             self._warnings.append((key, f"{message}: {format_names(alike)}; {advice}"))
 
-    def _complete_rows(self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None) -> Mask:
+    def _select_complete_rows(
+        self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None
+    ) -> Mask:
         """Return the rows to keep under `missing`. A label, a client or a text is never imputed."""
         columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
             ("label", label),
@@ -374,8 +378,8 @@ class TableParser:
         binary = (one for one in features if one.categories is None and not one.values[is_one].any())
         others = [one for one in binary if np.array_equal(np.unique(one.values), [0, 1])]
         if others and np.array_equal(sum(one.values for one in others), ~is_one):
-            features = format_names([repr(one.name) for one in others])
-            found = f"{label.name!r} and the features {features} are one-hot targets"
+            names = format_names([repr(one.name) for one in others])
+            found = f"{label.name!r} and the features {names} are one-hot targets"
             self._warnings.append(("label", f"{found}, so the features reveal the label; use one column of classes"))
 
 

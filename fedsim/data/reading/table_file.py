@@ -40,7 +40,7 @@ class Column:
     cells: Callable[[], list[str]]
     mark: DecimalMark = "point"
 
-    def followed_by(self, other: Column) -> Column:
+    def concatenate(self, other: Column) -> Column:
         """Return this column with the rows of another one below it."""
         values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
         return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.mark)

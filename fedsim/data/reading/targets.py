@@ -58,7 +58,7 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: b
     """
     parts = {"y": _squeeze_column(y)} | ({} if y_test is None else {"y_test": _squeeze_column(y_test)})
     for name, part in parts.items():
-        _must_be_finite(source, name, part)
+        _require_finite(source, name, part)
     first, *others = parts.values()
     test = others[0] if others else None
     if not numbers and all(map(_are_whole_numbers, parts.values())):
@@ -125,7 +125,7 @@ def as_numbers(data: Partitioned) -> Partitioned:
     return replace(data, y=y, test=test, num_classes=0, values=None, has_masked_targets=False)
 
 
-def target_warnings(data: Partitioned) -> Iterator[str]:
+def find_target_warnings(data: Partitioned) -> Iterator[str]:
     """Yield a message for test labels that never occur in training, and for one-hot targets."""
     if not data.num_classes:
         return
@@ -144,7 +144,7 @@ def target_warnings(data: Partitioned) -> Iterator[str]:
         )
 
 
-def must_be_chances(data: Partitioned) -> None:
+def require_binary_targets(data: Partitioned) -> None:
     """Check that the targets suit a binary loss.
 
     Raises
@@ -168,16 +168,16 @@ def _are_whole_numbers(y: Array) -> bool:
     return y.dtype.kind != "f" or bool(((np.floor(y) == y) & (np.abs(y) <= LARGEST_WHOLE)).all())
 
 
-def _must_be_finite(source: str, name: str, y: Array) -> None:
+def _require_finite(source: str, name: str, y: Array) -> None:
     if y.dtype.kind != "f":
         return
     with np.errstate(over="ignore"):  # A number that is too large for float32 becomes infinite.
         broken = ~np.isfinite(y.astype(np.float32)).reshape(len(y), -1).all(axis=1)
     if broken.any():
         row = int(np.flatnonzero(broken)[0])
-        raise ScenarioError(f"data.path: {source}: {no_target(name, row, y[row])}")
+        raise ScenarioError(f"data.path: {source}: {describe_invalid_target(name, row, y[row])}")
 
 
-def no_target(name: str, row: int, found: object) -> str:
+def describe_invalid_target(name: str, row: int, found: object) -> str:
     """Return the message for a target that is not a finite float32."""
     return f"{name} should be integer labels or numbers that float32 holds, got {found} in row {row}"

@@ -64,7 +64,7 @@ class Windows:
     def _train_and_test(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
         """Return one client's training and test windows, each with the following token: (n, T + 1)."""
         train = len(part) - int(len(part) * self.test_fraction)
-        kept, held = self._windows(part[:train]), self._windows(part[train:])
+        kept, held = self._cut_windows(part[:train]), self._cut_windows(part[train:])
         if not len(kept):
             raise ScenarioError(
                 f"data.window: client {number} has {len(part)} tokens of {source}, {train} of them to train on, but a "
@@ -72,7 +72,7 @@ class Windows:
             )
         return kept, held
 
-    def _windows(self, tokens: Ints) -> Ints:
+    def _cut_windows(self, tokens: Ints) -> Ints:
         if len(tokens) <= self.window:
             return np.zeros((0, self.window + 1), np.int64)
         return np.lib.stride_tricks.sliding_window_view(tokens, self.window + 1)[:: self.stride]

@@ -35,7 +35,7 @@ class Download:
     gunzip: bool = False
 
     @property
-    def stored(self) -> tuple[str, ...]:
+    def unpacked_names(self) -> tuple[str, ...]:
         """The names of the files that `unpack` writes."""
         return tuple(self.members) or (self.name.removesuffix(".gz") if self.gunzip else self.name,)
 
@@ -70,7 +70,10 @@ class Download:
         if self.members:
             extract(file, self.members, into)
             return
-        with gzip.open(file) if self.gunzip else open(file, "rb") as stream, open(into / self.stored[0], "wb") as out:
+        with (
+            gzip.open(file) if self.gunzip else open(file, "rb") as stream,
+            open(into / self.unpacked_names[0], "wb") as out,
+        ):
             shutil.copyfileobj(stream, out)
 
 

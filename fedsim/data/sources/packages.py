@@ -49,7 +49,7 @@ def run_client(command: Sequence[str], folder: Path, sdist_sha256: str = "") -> 
     with TemporaryDirectory(prefix="fedsim-") as scratch:
         environment = dict(os.environ)
         if sdist_sha256:
-            words[-1:] = _without_setup_py(words[-1], sdist_sha256, Path(scratch))
+            words[-1:] = _build_sdist_arguments(words[-1], sdist_sha256, Path(scratch))
             environment["PYTHONPATH"] = scratch
         ran = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     left = [path for path in folder.iterdir() if path.is_file()]
@@ -61,7 +61,7 @@ def run_client(command: Sequence[str], folder: Path, sdist_sha256: str = "") -> 
     return left[0]
 
 
-def _without_setup_py(requirement: str, sha256: str, scratch: Path) -> list[str]:
+def _build_sdist_arguments(requirement: str, sha256: str, scratch: Path) -> list[str]:
     """Return pip's arguments for a source distribution. `scratch` must be pip's PYTHONPATH.
 
     `pip download` asks the build backend for the package's metadata, and setuptools answers by running `setup.py`. A

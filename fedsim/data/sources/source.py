@@ -64,7 +64,7 @@ class Source:
     @property
     def is_here(self) -> bool:
         """Whether all files exist. `whole` also verifies their contents."""
-        official = ([name for one in edition for name in one.stored] for edition in self._list_file_sets())
+        official = ([name for one in edition for name in one.unpacked_names] for edition in self._list_file_sets())
         return any(
             names and all((self.folder / name).is_file() for name in names) for names in (list(self.files), *official)
         )
@@ -239,7 +239,7 @@ def _unpack_official(downloads: Sequence[Download], files: Sequence[Path], into:
     """Unpack verified files, and record the checksums of the results for `Source.whole`."""
     for one, file in zip(downloads, files, strict=True):
         one.unpack(file, into)
-    checksums = {name: compute_checksum(into / name) for one in downloads for name in one.stored}
+    checksums = {name: compute_checksum(into / name) for one in downloads for name in one.unpacked_names}
     (into / MANIFEST).write_text(json.dumps(checksums, indent=1))
 
 

@@ -33,7 +33,7 @@ from fedsim.core.formats import VersionedFormat
 from fedsim.core.state import OUTLINE, UnsavableError, flatten, pack_state, restore, save_arrays
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder, check_path
-from fedsim.system.remote_folder import CheckpointURL, Digests, digests_of
+from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
 
 
 def _add_found(manifest: dict[str, Any]) -> dict[str, Any]:
@@ -161,7 +161,7 @@ def write(
         at("checkpoint.nodes")
         write_nodes(folder)
         # The hashes are computed from the disk, so that they cover the hosts' files too.
-        manifest = Manifest(FORMAT, run, round, scenario_hash, versions, digests_of(folder), found)
+        manifest = Manifest(FORMAT, run, round, scenario_hash, versions, hash_files(folder), found)
         at("checkpoint.manifest")
         (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
         at("checkpoint.rename")

@@ -10,7 +10,7 @@ from fedsim.scenario import Scenario
 from fedsim.system.remote_folder import CheckpointURL, is_url
 
 
-def checkpoints_of(scenario: Scenario, folder: Path, run: str) -> Path | CheckpointURL:
+def locate_checkpoints(scenario: Scenario, folder: Path, run: str) -> Path | CheckpointURL:
     """Return the location of a run's checkpoints: in the run folder, in another folder, or at a URL."""
     chosen = scenario.checkpoint and scenario.checkpoint.path
     if not chosen:
@@ -22,6 +22,6 @@ def checkpoints_of(scenario: Scenario, folder: Path, run: str) -> Path | Checkpo
 
 def check_checkpoint_path(scenario: Scenario) -> None:
     """Raise ScenarioError if `checkpoint.path` is not a valid folder name, or is a URL that cannot be used."""
-    place = checkpoints_of(scenario, Path(), "")
+    place = locate_checkpoints(scenario, Path(), "")
     if isinstance(place, CheckpointURL):
         place.check_access()

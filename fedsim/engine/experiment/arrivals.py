@@ -38,7 +38,7 @@ def build_arrival_schedule(
         return read_arrivals(place_of(server.file, world.folder), world.num_clients).drop_stale(server.max_staleness)
     assert environment.clock is not None, "a buffered server always has a clock"
     steady, everyone = replace(environment.clock, jitter=0.0), np.arange(world.num_clients)
-    durations = steady.completion_s(1, everyone, environment.steps, *environment.count_message_bytes(1))
+    durations = steady.compute_completion_seconds(1, everyone, environment.steps, *environment.count_message_bytes(1))
     if server.arrivals is not None:
         return build_listed_schedule(server.arrivals, durations).drop_stale(server.max_staleness)
     return SimulatedSchedule(server, environment.process, environment.clock, durations, faults)

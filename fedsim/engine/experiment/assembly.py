@@ -24,11 +24,11 @@ from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import channels_last
-from fedsim.data.reading.targets import as_numbers, must_be_chances
+from fedsim.data.reading.targets import as_numbers, require_binary_targets
 from fedsim.engine.experiment import uplink
 from fedsim.engine.experiment.arrivals import check_arrival_schedule, repeats_process
-from fedsim.engine.experiment.components import Experiment, world_of
-from fedsim.engine.experiment.reported_metrics import why_unmeasured
+from fedsim.engine.experiment.components import Experiment, build_world
+from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.models import Model
 from fedsim.models.config import OwnModule
 from fedsim.models.huggingface import HuggingFace
@@ -38,7 +38,7 @@ from fedsim.participation.environment import local_steps
 from fedsim.participation.held_out import WithoutHeldOut, draw_held_out
 from fedsim.participation.redraw import is_independent_bernoulli, make_cohort_sampler
 from fedsim.scenario import Scenario, placed, read_inputs
-from fedsim.scenario.checks.probe import probe_obstacle
+from fedsim.scenario.checks.probe import find_probe_obstacle
 from fedsim.scenario.plugins import explain_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
 from fedsim.task import Loss, usual_loss
@@ -115,7 +115,7 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
     if loss is not None and loss.answers == "numbers":
         data = as_numbers(data)
     if loss is not None and loss.answers == "yes or no":
-        must_be_chances(data)
+        require_binary_targets(data)
     if scenario.model.tokens and data.x.dtype != np.int64:
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes token ids (int64), and the features of {scenario.data.dataset} "
@@ -165,7 +165,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
         data = scenario.load_data()
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
     data = convert_data(scenario, data)
-    world = world_of(scenario, data, inputs)
+    world = build_world(scenario, data, inputs)
     if began_in_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
     server = scenario.buffered
@@ -176,7 +176,9 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
         text = f"a stock Flower strategy needs one client per node: write nodes: {data.num_clients}, got {nodes}"
         raise ScenarioError(f"engine.nodes: {text}")
     # If the clients' speeds decide who takes part, the participation probabilities are unknown.
-    by_speed = (clock is not None and clock.selects) or (server is not None and not repeats_process(server, process))
+    by_speed = (clock is not None and clock.can_drop_clients) or (
+        server is not None and not repeats_process(server, process)
+    )
     known = None if by_speed else process.probabilities
     if known is not None and scenario.faults is not None:
         known = known * scenario.faults.replying  # p_i is the probability that a client replies.
@@ -202,7 +204,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
             "divides by p_i; give every client a positive probability"
         )
     if scenario.probe is not None and server is None:
-        if clock is not None and clock.selects:
+        if clock is not None and clock.can_drop_clients:
             raise ScenarioError(
                 "probe: cannot be used with `devices.deadline_s` or `invite`, which change the cohort's distribution"
             )
@@ -211,7 +213,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
         strategy.graph(world, 1)  # Read the graph's file now, while `build` checks for changes.
     experiment = Experiment(scenario, data, process, population, clock, inputs)
     if scenario.stop is not None and scenario.stop.metric is not None:
-        why = why_unmeasured(experiment, scenario.stop.metric)
+        why = explain_missing_metric(experiment, scenario.stop.metric)
         if why is not None:
             raise ScenarioError(f"stop.metric: {why}")
     if experiment.task is not None:
@@ -245,7 +247,7 @@ def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
 
 def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
     """Reject a probe if the rule's update cannot be computed from the clients' updates or their random projections."""
-    text = probe_obstacle(rule, population)
+    text = find_probe_obstacle(rule, population)
     if text is not None:
         raise ScenarioError(f"probe: {text}")
     correction = rule.corrected_by()

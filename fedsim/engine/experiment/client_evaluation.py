@@ -12,10 +12,10 @@ import numpy as np
 from fedsim.clients.client_evaluation import (
     DECILES,
     ClientEvaluator,
-    by_presence,
-    own_part,
-    personal_work,
+    average_by_participation_decile,
+    build_fine_tuning_config,
     sample_evaluation_clients,
+    select_client_test_data,
     summarize_distribution,
 )
 from fedsim.clients.evaluation import Evaluator, Runner, rename_to_metrics
@@ -85,7 +85,7 @@ class ClientEvaluation:
             values["personal"] = from_nodes.personal
         elif self.clients.personal is not None:
             values["personal"] = self._compute_per_client(
-                models, partial(ClientEvaluator.personalized, round=round, run=run)
+                models, partial(ClientEvaluator.evaluate_fine_tuned, round=round, run=run)
             )
         if from_nodes is not None and self.last_seen:
             values["last_seen"] = from_nodes.last_seen
@@ -106,7 +106,7 @@ class ClientEvaluation:
             stem, counted = f"{kind}_{scores.metric}", scores.get_counted(kind)
             found |= summarize_distribution(stem, counted, self.clients.metric.better)
             if self.probabilities is not None:
-                found |= by_presence(stem, counted[trains], self.probabilities[trains])
+                found |= average_by_participation_decile(stem, counted[trains], self.probabilities[trains])
             for key in GROUPS_OF_KIND[kind]:
                 if len(theirs := values[groups[key] & ~np.isnan(values)]):
                     found[f"{stem}_{key}"] = float(theirs.mean())
@@ -193,14 +193,14 @@ def create_client_evaluation(
         raise ScenarioError("evaluate.clients: per-client evaluation uses the first of task.metrics, which is empty")
     if isinstance(wanted, int) and wanted > data.num_clients:
         raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; use `all`")
-    own, epochs = own_part(data), scenario.personal_epochs
+    own, epochs = select_client_test_data(data), scenario.personal_epochs
     counts = data.num_examples if own is None else own.num_examples
     chosen = sample_evaluation_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
     likely = None if population.probabilities is None else population.probabilities[chosen]
     held_out = draw_held_out(scenario.evaluate.held_out, data.num_clients, scenario.seed)[chosen]
     if likely is not None and ((~held_out).sum() < DECILES or not np.ptp(likely[~held_out])):
         likely = None
-    personal = personal_work(scenario.client, epochs) if epochs else None
+    personal = build_fine_tuning_config(scenario.client, epochs) if epochs else None
     clients = ClientEvaluator(evaluator, task.metrics[0], chosen, personal)
     on = "the training examples of each client" if own is None else "the own test part of each client"
     description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}

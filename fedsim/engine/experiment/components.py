@@ -170,7 +170,7 @@ class Experiment:
         """The compression of the clients' uploads; None if they are sent uncompressed."""
         if self.scenario.personal is not None and not self.trainer.layout.size:  # All parameters are private.
             return None
-        return compression.uplink_plan(self.scenario, self.data, self.population)
+        return compression.build_uplink_plan(self.scenario, self.data, self.population)
 
     @property
     def state_size(self) -> int:
@@ -198,7 +198,7 @@ class Experiment:
     @property
     def world(self) -> World:
         """The information about the run that a participation process may use."""
-        return world_of(self.scenario, self.data, self.inputs)
+        return build_world(self.scenario, self.data, self.inputs)
 
     def prober(self) -> Prober | None:
         """Return the variance probe, when the scenario asks for one."""
@@ -224,7 +224,7 @@ class Experiment:
         numerics.pin_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
-        with gpu.hidden_on_cpu(self.device):
+        with gpu.hiding_gpus_on_cpu(self.device):
             settings = scenario.model, scenario.client, self.data, scenario.seed
             return create_trainer(*settings, "cpu", loss, self.foreign, scenario.personalization)
 
@@ -283,7 +283,7 @@ class Experiment:
         work, method = self.scenario.client, self.scenario.personal
         steps = local_steps(work, self.data) if method is None else method.count_gradients(work, self.data.num_examples)
         layout = self.trainer.layout
-        up = compression.up_bytes(self.scenario, layout.size, layout.nbytes)
+        up = compression.count_upload_bytes(self.scenario, layout.size, layout.nbytes)
         faults = self.scenario.faults
         silent = None if faults is None else partial(faults.silent, self.scenario.seed)
         return Environment(self.process, self.clock, steps, layout.nbytes, up, silent)
@@ -394,7 +394,7 @@ class Experiment:
         return float(self.trainer.predict_cost(clients).sum())
 
 
-def world_of(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> World:
+def build_world(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> World:
     """Return the information about a run that a participation process may use."""
     # Worlds are cache keys, so they must differ if the input files differ.
     content = "".join(one.sha256 for one in inputs)

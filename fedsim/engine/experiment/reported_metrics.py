@@ -5,13 +5,13 @@ from __future__ import annotations
 from fedsim.engine.experiment.components import Experiment
 from fedsim.metrics import appearing
 from fedsim.metrics.metric import FACTS
-from fedsim.metrics.registry import HEADLINES, find_metric, metric_of
-from fedsim.server.probe import OWN, compared_rules
+from fedsim.metrics.registry import HEADLINES, find_metric, get_metric_definition
+from fedsim.server.probe import OWN, select_probed_rules
 
 
-def why_unmeasured(experiment: Experiment, name: str) -> str | None:
+def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
     """Return why a run never reports a metric. Return None if it does, or if that depends on custom client code."""
-    metric, (facts, additional) = metric_of(name), experiment.facts()
+    metric, (facts, additional) = get_metric_definition(name), experiment.facts()
     assert metric is not None, f"{name}: is not a metric"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):
@@ -26,7 +26,7 @@ def why_unmeasured(experiment: Experiment, name: str) -> str | None:
         probe = experiment.scenario.probe
         if probe is None or not metric.name.startswith("probe_"):
             return None
-        tags = (OWN, *compared_rules(probe.family, probe.betas, experiment.population))
+        tags = (OWN, *select_probed_rules(probe.family, probe.betas, experiment.population))
         return (
             None if tag in tags else f"{name} is never measured in this run: the probe reports only {', '.join(tags)}"
         )

@@ -13,7 +13,7 @@ from fedsim.engine.experiment import smoothness
 from fedsim.scenario import Scenario
 
 
-def uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkPlan | None:
+def build_uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkPlan | None:
     """Return the nodes' compression settings, or None if uploads are not compressed."""
     codec = scenario.uplink
     if scenario.client.work.restores:  # The client's code handles the codec itself, and the nodes only count bytes.
@@ -63,7 +63,7 @@ def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
     return size if known is None else known
 
 
-def up_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
+def count_upload_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
     """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
     sent, codec = count_uploaded_numbers(scenario, size), scenario.uplink or Nothing()
     return (codec.nbytes(sent) if sent else 0) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.

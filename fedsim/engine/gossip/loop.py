@@ -13,7 +13,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fedsim.backends.grid import CollectedReplies
 from fedsim.core.contracts import Parameters
-from fedsim.engine.gossip.measure import evaluation_metrics, gossip_metrics
+from fedsim.engine.gossip.measure import compute_gossip_metrics, evaluation_metrics
 from fedsim.engine.round.rounds import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipStrategy, PeerOutcome, decode_replies
@@ -78,7 +78,7 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         )
         plan = self.experiment.peer_plan
         assert plan is not None
-        values = gossip_metrics(outcome, completed.attendance, self.experiment.trainer.layout, plan)
+        values = compute_gossip_metrics(outcome, completed.attendance, self.experiment.trainer.layout, plan)
         if arrivals is not None:
             values["virtual_s"] = self.progress.virtual_s
         if values.get("num_degenerate"):

@@ -25,7 +25,9 @@ TENSOR_MEANS = (
 """The per-tensor means: the key of the nodes' sums, the count to divide by, and the metric's name."""
 
 
-def gossip_metrics(outcome: PeerOutcome, attendance: Attendance, layout: Layout, plan: PeerPlan) -> dict[str, float]:
+def compute_gossip_metrics(
+    outcome: PeerOutcome, attendance: Attendance, layout: Layout, plan: PeerPlan
+) -> dict[str, float]:
     """Return the metrics of one round of gossip."""
     statistics = add_exactly(reply.values["statistics"] for reply in outcome.trained)
     clients = statistics.get("clients", 0.0)
@@ -63,20 +65,20 @@ def _tensor_metrics(outcome: PeerOutcome, tensors: TensorSlices, clients: int) -
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merged)}
     values: dict[str, float] = {}
     for key, over, metric in TENSOR_MEANS:
-        sums = _column_sums([reply.values[key] for reply in replies if key in reply.values])
+        sums = _add_node_sums([reply.values[key] for reply in replies if key in reply.values])
         if sums is not None and counts[over]:
             values |= {f"{metric}.{name}": float(v) / counts[over] for name, v in zip(tensors.names, sums, strict=True)}
     largest = [reply.values["factor_max"] for reply in outcome.merged if "factor_max" in reply.values]
     if largest and counts["merged"]:
         most = np.max(np.array(largest), axis=0)
         values |= {f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, most, strict=True)}
-    vanished = _column_sums([reply.values["vanished"] for reply in outcome.merged if "vanished" in reply.values])
+    vanished = _add_node_sums([reply.values["vanished"] for reply in outcome.merged if "vanished" in reply.values])
     if vanished is not None:
         values["num_degenerate"] = float(vanished.sum())
     return values
 
 
-def _column_sums(parts: Sequence[Sequence[float]]) -> Vector | None:
+def _add_node_sums(parts: Sequence[Sequence[float]]) -> Vector | None:
     """Add up the nodes' sums in order. Return None if there are none."""
     if not parts:
         return None

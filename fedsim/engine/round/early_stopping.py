@@ -56,10 +56,10 @@ class EarlyStopping:
             return replace(self, last=value, best=value, since=0)
         return replace(self, last=value, since=self.since + 1)
 
-    def gives_up(self, stop: Stop, round: int) -> bool:
+    def stops_without_progress(self, stop: Stop, round: int) -> bool:
         """Return whether the run stops for lack of progress, rather than for reaching a target or a budget.
 
-        >>> EarlyStopping(last=0.3, since=5).gives_up(Stop(metric="test_accuracy", patience=5), round=20)
+        >>> EarlyStopping(last=0.3, since=5).stops_without_progress(Stop(metric="test_accuracy", patience=5), round=20)
         True
         """
         return self.find_stop_reason(replace(stop, target=None, max_virtual_s=None, max_bytes=None), round) is not None

@@ -57,7 +57,7 @@ def round_metrics(
     if clients:
         if not isnan(statistics["loss"]):  # Custom client code may not report a loss.
             values["train_loss"] = statistics["loss"] / clients
-        values |= custom_client_metrics(statistics)
+        values |= average_custom_metrics(statistics)
         if outcome.cohort_sum is not None:
             values["update_variance"] = update_variance(
                 clients, statistics["delta_square"], outcome.cohort_sum / clients
@@ -65,7 +65,7 @@ def round_metrics(
     values |= sent
     values["messages"] = 2.0 * len(outcome.replies)  # One task and one reply per node.
     # The model is sent once per node, regardless of how many of its clients train.
-    values["wire_bytes"] = float(reply_bytes(outcome.replies) + len(outcome.replies) * params.nbytes)
+    values["wire_bytes"] = float(count_reply_bytes(outcome.replies) + len(outcome.replies) * params.nbytes)
     if attendance.arrivals is not None:
         values["num_late"] = float(len(attendance.arrivals.late))
         values["num_surplus"] = float(len(attendance.arrivals.surplus))
@@ -80,13 +80,17 @@ def round_metrics(
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
     values |= outcome.diagnostics.values
-    return values | weight_metrics(outcome.diagnostics, population) if WEIGHT in outcome.diagnostics.vectors else values
+    return (
+        values | compute_weight_metrics(outcome.diagnostics, population)
+        if WEIGHT in outcome.diagnostics.vectors
+        else values
+    )
 
 
-def custom_client_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
+def average_custom_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics that custom client code reports, each averaged over the clients that report it.
 
-    >>> custom_client_metrics({"told.accuracy": 1.5, "telling.accuracy": 2.0, "loss": 1.0})
+    >>> average_custom_metrics({"told.accuracy": 1.5, "telling.accuracy": 2.0, "loss": 1.0})
     {'client.accuracy': 0.75}
     """
     names = [name.removeprefix(METRIC_SUM_PREFIX) for name in statistics if name.startswith(METRIC_SUM_PREFIX)]
@@ -96,12 +100,12 @@ def custom_client_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
     }
 
 
-def reply_bytes(replies: Iterable[Reply]) -> int:
+def count_reply_bytes(replies: Iterable[Reply]) -> int:
     """Return the total size of the arrays in the nodes' replies, in bytes."""
     return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
 
 
-def weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
+def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
     """Return the bias and variance of a strategy's estimates relative to 1/p_i; empty if p_i is unknown."""
     if population.probabilities is None:
         return {}

@@ -264,7 +264,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             vectors |= self.vectors(round, completed)
         self.emit(RoundDone(run=self.run, round=round, values=values, vectors=vectors))
         for failure in outcome.failures:
-            self.emit(failure_notice(self.run, round, failure))
+            self.emit(build_failure_notice(self.run, round, failure))
         if due:
             self.evaluate(round)
             # Wait only if the evaluation could stop the run before the next round.
@@ -345,7 +345,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def check_failures(self, round: int, failures: Sequence[Failure]) -> None:
         """Raise an error if a client failed and the scenario has `on_client_error: fail`."""
         if failures and self.experiment.scenario.on_client_error == "fail":
-            raise client_error(round, failures)
+            raise build_client_error(round, failures)
 
     def add_timings(self, seconds: Mapping[str, float]) -> None:
         """Store timings for the summary. Only the latest rounds are kept, so that memory use is bounded."""
@@ -376,7 +376,7 @@ AnyRounds = RoundLoop[Any, Any]
 """The type of any training loop, with or without a server."""
 
 
-def failure_notice(run: str, round: int, failure: Failure) -> Notice:
+def build_failure_notice(run: str, round: int, failure: Failure) -> Notice:
     """Return the event that reports a failed client."""
     last = _main_line(failure.text) or failure.kind
     return Notice(run=run, round=round, kind=failure.kind, text=last, client=failure.client)
@@ -388,7 +388,7 @@ def _main_line(text: str) -> str:
     return lines[0] if lines[1:] and lines[1].startswith("Traceback ") else lines[-1]
 
 
-def client_error(round: int, failures: Sequence[Failure]) -> Exception:
+def build_client_error(round: int, failures: Sequence[Failure]) -> Exception:
     """Return the error that stops a run whose scenario has `on_client_error: fail`."""
     first = failures[0]
     others = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""

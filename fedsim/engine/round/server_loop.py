@@ -173,11 +173,11 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         self._evaluations.clear()
 
     @cached_property
-    def _hosts(self) -> HostEvaluation:
+    def _host_evaluation(self) -> HostEvaluation:
         return HostEvaluation(self.experiment, self.grid)
 
     @cached_property
-    def _nodes(self) -> PersonalEvaluation:
+    def _personal_evaluation(self) -> PersonalEvaluation:
         return PersonalEvaluation(self.experiment, self.grid)
 
     def evaluate(self, round: int) -> None:
@@ -188,13 +188,13 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         per_client, scenario, population = self.experiment.judge, self.experiment.scenario, self.experiment.population
         awaited = bool(self.callbacks) or (scenario.stop is not None and scenario.stop.metric is not None)
         hidden = self.overlap is not None and 0 < round < scenario.rounds and not awaited
-        run = self._hosts.run if self._hosts.is_used(hidden=hidden) else None
+        run = self._host_evaluation.run if self._host_evaluation.is_used(hidden=hidden) else None
 
-        if round == 0 and (text := self._nodes.explain_global_model()):
+        if round == 0 and (text := self._personal_evaluation.explain_global_model()):
             self.emit(Notice(run=self.run, round=0, kind="evaluation", text=text))
         # The clients' state changes in the next round too, so the nodes evaluate now.
         asked, last_rounds = perf_counter(), self.progress.totals.last_seen
-        from_nodes = self._nodes.collect(self.strategy.models(self.progress.server), round)
+        from_nodes = self._personal_evaluation.collect(self.strategy.models(self.progress.server), round)
         waited = perf_counter() - asked
 
         def work() -> Evaluation:

@@ -12,7 +12,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import Auto, Processes, Ray, Serial
 from fedsim.scenario.sections import as_serial
-from fedsim.system.portable import cores_here
+from fedsim.system.portable import count_usable_cores
 
 START_S = 3.0
 """The approximate time to start the host processes, in seconds."""
@@ -39,7 +39,7 @@ def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Process
             return ray, "ray on this machine, because engine.gpus_per_host is set"
         return ray, f"ray at {asked.address}, because engine.address is set; without it the run uses this machine"
     on_gpu = experiment.device == "cuda"
-    unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", cores_here())
+    unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", count_usable_cores())
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
     serial = replace(as_serial(asked), nodes=nodes)
     several = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
@@ -50,7 +50,7 @@ def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Process
         return serial, f"serial: there is only one {only}, so more processes would not help"
     if on_gpu:
         return several, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
-    work = training_s(experiment)
+    work = estimate_training_seconds(experiment)
     start = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else START_S
     saved = work * (1 - 1 / hosts) - start - ROUND_S * experiment.scenario.rounds
     about = f"about {work:.0f} s of training on one core" if work >= 1 else "less than a second of training"
@@ -59,7 +59,7 @@ def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Process
     return serial, f"serial: {about}; {{kind: processes}} would start {hosts} hosts, {{kind: ray}} is a cluster"
 
 
-def training_s(experiment: Experiment) -> float:
+def estimate_training_seconds(experiment: Experiment) -> float:
     """Estimate the seconds that a run's training takes on one core, to within a factor of about three."""
     scenario, data = experiment.scenario, experiment.data
     present = experiment.process.probabilities

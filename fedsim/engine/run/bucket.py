@@ -105,7 +105,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
         if any(_hash_file(path) != digest for path, digest in index["files"].items()):
             _download_inputs(run.parent / INPUTS, index["files"], new / INPUTS)
             _place_under_root(new / INPUTS, note["scenario"]["folder"]).mkdir(parents=True, exist_ok=True)
-            moves += _input_moves(note, index["home"], folder / INPUTS)
+            moves += _build_input_overrides(note, index["home"], folder / INPUTS)
     try:
         if moves:
             with accepting_stored_input():
@@ -162,7 +162,7 @@ def _download_inputs(shared: CheckpointURL, files: Mapping[str, str], root: Path
             raise NoCheckpointError(f"{shared / digest}: is missing or damaged; put the input file {path} back")
 
 
-def _input_moves(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
+def _build_input_overrides(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
     """Yield the scenario overrides that make the paths of uploaded inputs point below `root`.
 
     Folders of images and of models are not uploaded. They keep their place, so their paths become absolute.

@@ -68,7 +68,7 @@ def format_bytes(count: float) -> str:
     return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:,.1f} MB"
 
 
-def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
+def estimate_client_state(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     """Return the space needed for per-client state, or None if there is none. Only clients that take part count."""
     scenario, count = experiment.scenario, experiment.population.num_clients
     seen = np.ones(count)
@@ -117,7 +117,7 @@ def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     ------
     CapacityError : it does not fit. The message has the sizes and the settings that reduce them.
     """
-    need = memory_need(experiment, folder)
+    need = estimate_client_state(experiment, folder)
     if need is not None and need.free is not None and need.total > HEADROOM * need.free:
         raise CapacityError(f"{need}: does not fit; {_suggest_remedies(experiment, need)} or fewer clients would help")
     return need

@@ -41,7 +41,7 @@ def file_checksums(folder: Path) -> dict[str, str]:
     return {path.relative_to(folder).as_posix(): _hash_file(path) for path in found}
 
 
-def rows_altered(folder: Path, summary: Mapping[str, Any]) -> bool:
+def has_rounds_csv_changed(folder: Path, summary: Mapping[str, Any]) -> bool:
     """Return whether rounds.csv has changed since the summary was written."""
     sealed, rows = summary.get(FILES), folder / ROUNDS
     known = sealed.get(ROUNDS) if isinstance(sealed, Mapping) else None
@@ -61,10 +61,10 @@ def find_damage(folder: Path) -> list[str]:
             lines.append(f"{SUMMARY}: was altered after the run ended")
     except (ScenarioError, OSError, ValueError) as error:
         return [f"{SUMMARY}: {error}", *lines]
-    return [*lines, *_changed_files(folder, summary.get(FILES))] if checksums_apply(folder, summary) else lines
+    return [*lines, *_changed_files(folder, summary.get(FILES))] if are_checksums_current(folder, summary) else lines
 
 
-def checksums_apply(folder: Path, summary: Mapping[str, Any]) -> bool:
+def are_checksums_current(folder: Path, summary: Mapping[str, Any]) -> bool:
     """Return whether the summary's checksums apply. They do not if a later session has begun to change the files."""
     # Release 0.1 wrote neither `KEPT` nor "folder", so only its lock file shows that a session was killed.
     killed = (folder / KEPT).exists() or ("folder" not in summary and (folder / LOCK).exists())

@@ -20,7 +20,7 @@ from fedsim.backends.grid import NodeGrid
 from fedsim.clients.training import Trainer
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import by_node
+from fedsim.core.sums import group_by_node
 from fedsim.engine.run.folder import CLIENTS, PARAMS
 from fedsim.system.files import atomic_write
 
@@ -65,7 +65,7 @@ def write_client_models(
     chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.total))
 
     def fetch(params: Parameters, clients: Ids) -> Parameters:
-        places = dict(by_node(clients, grid.num_nodes))
+        places = dict(group_by_node(clients, grid.num_nodes))
         calls = {node: (params, clients[here], round, ranges) for node, here in places.items()}
         rows = np.empty((len(clients), sum(sizes[name] for name in names)), np.float32)
         for node, found in grid.each("read_client_tensors", calls).items():

@@ -18,10 +18,10 @@ from flwr.serverapp import Grid, ServerApp
 from fedsim.backends.flower.client_app import NodeApp, StoredHost
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.host import HostPlan
-from fedsim.backends.ray.session import START_S, no_collection, open_ray_session
+from fedsim.backends.ray.session import START_S, open_ray_session, pausing_garbage_collection
 from fedsim.core import ClusterLostError
 from fedsim.engine.experiment import Experiment
-from fedsim.system.portable import cores_here
+from fedsim.system.portable import count_usable_cores
 from fedsim.system.signals import get_stop_signals
 
 
@@ -68,7 +68,7 @@ def running_simulation(
     ------
     ClusterLostError : the simulation did not start.
     """
-    with _silence_flower_log(), open_ray_session("local", min(num_nodes, cores_here()), log, notice):
+    with _silence_flower_log(), open_ray_session("local", min(num_nodes, count_usable_cores()), log, notice):
         import ray
         from flwr.simulation import run_simulation
         from flwr.supercore import telemetry
@@ -98,7 +98,7 @@ def running_simulation(
         try:
             yield FlowerSimulation(_wait_for_grid(lent, thread, failure), thread, failure)
         finally:
-            with get_stop_signals().deferring(), no_collection():  # Flower shuts Ray down in that thread.
+            with get_stop_signals().deferring(), pausing_garbage_collection():  # Flower shuts Ray down in that thread.
                 done.set()
                 thread.join()
 

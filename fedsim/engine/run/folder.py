@@ -462,7 +462,7 @@ def _load_with_inputs(path: Path, note: FolderNote, moves: Overrides = ()) -> tu
 def _load_moved(folder: Path, note: FolderNote) -> tuple[Scenario, tuple[HashedInput, ...], FolderNote] | None:
     """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
     before = Path(note.scenario["folder"])
-    for home in _possible_homes(before, note.folder, Path(os.path.abspath(folder))):
+    for home in _list_possible_folders(before, note.folder, Path(os.path.abspath(folder))):
         moves: list[tuple[str, Any]] = [("folder", str(home))]
         for key in {one.key for one in note.inputs or ()}:
             with suppress(KeyError, IndexError, TypeError, ValueError):  # A damaged note is reported later.
@@ -476,7 +476,7 @@ def _load_moved(folder: Path, note: FolderNote) -> tuple[Scenario, tuple[HashedI
     return None
 
 
-def _possible_homes(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
+def _list_possible_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
     """Yield the possible new locations of the scenario's folder (`before`), if it moved with the run folder."""
     if run_before is not None:
         yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))

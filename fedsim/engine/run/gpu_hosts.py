@@ -10,7 +10,7 @@ from fedsim.backends.grid import Notice
 from fedsim.clients import gpu
 from fedsim.core import CapacityError
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.run.auto_engine import training_s
+from fedsim.engine.run.auto_engine import estimate_training_seconds
 from fedsim.scenario import Auto, Flower, Processes, Ray
 from fedsim.scenario.sections import Engine, requested_device
 
@@ -31,7 +31,11 @@ def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
     if isinstance(engine, Flower) or engine.device is not None or requested_device(engine) != "cpu":
         return
     # Quadratics are solved in closed form on the CPU.
-    if scenario.model.trained_by != "quadratic" and gpu.has_gpu() and training_s(experiment) >= WORTH_A_GPU_S:
+    if (
+        scenario.model.trained_by != "quadratic"
+        and gpu.has_gpu()
+        and estimate_training_seconds(experiment) >= WORTH_A_GPU_S
+    ):
         notice("a GPU is visible, but this run uses the CPU; add `--device cuda` to train on the GPU", kind="device")
 
 

@@ -24,7 +24,7 @@ from fedsim.scenario import Auto, Flower, Processes, Ray, Serial
 from fedsim.scenario.sections import DEFAULT_HOSTS, requested_device
 from fedsim.server.coordinator import Coordinator
 from fedsim.server.strategy import RuleStrategy
-from fedsim.system.portable import cores_here
+from fedsim.system.portable import count_usable_cores
 
 if TYPE_CHECKING:
     from flwr.serverapp import Grid as FlowerGrid
@@ -120,7 +120,7 @@ def _open_processes(
 
     plan, nodes = experiment.host_plan(memory_folder=memory_folder), experiment.num_nodes
     asked = engine.hosts or DEFAULT_HOSTS
-    hosts = min(nodes, cores_here() if asked == "auto" else asked)
+    hosts = min(nodes, count_usable_cores() if asked == "auto" else asked)
     if plan.device == "cuda":
         placement, gpus = place_locally(engine, nodes), gpu.list_visible_gpus()
         report_idle_gpus(placement, nodes, notice)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.run.checksums import FILES, file_checksums, rows_altered
+from fedsim.engine.run.checksums import FILES, file_checksums, has_rounds_csv_changed
 from fedsim.engine.run.folder import CLIENTS, KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, FolderNote
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
 from fedsim.metrics.scalars_csv import SCALARS
@@ -48,7 +48,7 @@ class PreviousResult:
         if not (kept / SUMMARY).is_file() or (kept / SUMMARY).read_bytes() != now:
             remove_backup(folder)
             # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
-            if "folder" not in summary and rows_altered(folder, summary):
+            if "folder" not in summary and has_rounds_csv_changed(folder, summary):
                 return None
             with atomic_folder(kept) as new:
                 for name in (*REWRITTEN, SUMMARY):
@@ -62,7 +62,7 @@ class PreviousResult:
         return int(self.summary.get("rounds", 0))
 
     @property
-    def planned(self) -> int:
+    def planned_rounds(self) -> int:
         """The number of rounds that the run's scenario asked for."""
         return int(FolderNote.read(self.kept).scenario["rounds"])
 

@@ -19,7 +19,7 @@ from fedsim.engine.checkpoint.place import check_checkpoint_path
 from fedsim.engine.experiment import build
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import no_hook
-from fedsim.engine.run.checksums import rows_altered
+from fedsim.engine.run.checksums import has_rounds_csv_changed
 from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.folder import (
     LOCK,
@@ -43,7 +43,7 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Scenario, dump, scenario_hash, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.store.completeness import rounds_of
+from fedsim.store.completeness import read_round_events
 from fedsim.system.files import remove_temporaries
 from fedsim.system.signals import StopSignals, get_stop_signals
 from fedsim.system.versions import read_versions
@@ -144,9 +144,9 @@ class Run:
         )
 
     def _repr_html_(self) -> str:
-        from fedsim.analysis.notebook import html_of_run
+        from fedsim.analysis.notebook import render_run_html
 
-        return html_of_run(self.id, str(self.folder), self.summary)
+        return render_run_html(self.id, str(self.folder), self.summary)
 
 
 def execute(
@@ -286,7 +286,7 @@ def open_existing_run(
         if finished or summary.get("status") in ("stopped", "diverged"):
             store = store_of(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
             if summary.get("store") and options.get("bound_for") is None:
-                resend_rounds(store, *_events_of(past, folder.path, store, summary))
+                resend_rounds(store, *_rebuild_events(past, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(past.run, folder.path.absolute(), store, summary)
             return
@@ -327,7 +327,7 @@ def open_existing_run(
             can = scenario.strategy.resumable and not scenario.checkpoint
             every = "; set `checkpoint: {every: N}` to let future runs resume where they stopped" if can else ""
             session.warn(f"there is no checkpoint to resume from: the run begins again at round 1{every}")
-        if not killed and rows_altered(folder.path, summary):
+        if not killed and has_rounds_csv_changed(folder.path, summary):
             session.warn(f"{ROUNDS} was altered after the run ended; its existing rows are kept as they are")
         for line in (*past.corrected, *doubts):
             session.warn(line)
@@ -342,7 +342,7 @@ def open_existing_run(
         folder.release()
 
 
-def _events_of(
+def _rebuild_events(
     past: PreviousRun, folder: Path, store: str, summary: Mapping[str, Any]
 ) -> tuple[RunStarted, list[RoundDone], RunEnded]:
     """Rebuild the events of a finished run from its folder: its start, its rounds and its end."""
@@ -361,4 +361,4 @@ def _events_of(
         store=store,
     )
     ended = RunEnded(run=past.run, status=str(summary["status"]), summary=summary)
-    return started, rounds_of(past.run, folder / ROUNDS), ended
+    return started, read_round_events(past.run, folder / ROUNDS), ended

@@ -25,10 +25,10 @@ from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_encoding import EncodedTable
-from fedsim.data.reading.targets import target_warnings
+from fedsim.data.reading.targets import find_target_warnings
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import VerifiedCheckpoint
-from fedsim.engine.checkpoint.place import checkpoints_of
+from fedsim.engine.checkpoint.place import locate_checkpoints
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
@@ -73,7 +73,7 @@ from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.plugins import explain_error, find_plugins, list_unhashable_objects
 from fedsim.scenario.sections import is_deterministic, requested_device
-from fedsim.store.completeness import find_missing_rounds, rounds_of
+from fedsim.store.completeness import find_missing_rounds, read_round_events
 from fedsim.store.sink import DatabaseSink, SpoolOnlySink
 from fedsim.system.files import atomic_write
 from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests
@@ -158,14 +158,14 @@ class RunSession:
         self.empty: str | None = None
         self.rollbacks = self.notices = 0
         self.place: dict[str, Any] = {}
-        self.checkpoints = checkpoints_of(self.scenario, folder.path.absolute(), run)
+        self.checkpoints = locate_checkpoints(self.scenario, folder.path.absolute(), run)
         """The location of the run's checkpoints. It is absolute, because hosts may have another working directory."""
         self.previous: PreviousResult | None = None
         self.csv: RoundsCsv | None = None
         self.started: RunStarted | None = None
 
     @property
-    def done(self) -> int:
+    def completed_rounds(self) -> int:
         """The number of completed rounds."""
         return self.loop.last_round if self.loop else 0
 
@@ -195,7 +195,7 @@ class RunSession:
             self._emit_notice(f"{one}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
-            for line in target_warnings(data):
+            for line in find_target_warnings(data):
                 self._emit_notice(line, kind="data")
         with self.signals.handling(), ExitStack() as ending:
             try:
@@ -382,7 +382,7 @@ class RunSession:
             self._emit_notice(f"{ROUNDS} was removed or replaced; it was written again", kind="folder", round=round)
 
     def _emit_notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
-        now = round if round is not None else (self.done + 1 if self.loop and self.loop.is_restored else 0)
+        now = round if round is not None else (self.completed_rounds + 1 if self.loop and self.loop.is_restored else 0)
         self.notices += 1
         self.recorder.emit(Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.notices))
 
@@ -433,7 +433,11 @@ class RunSession:
         return {
             "status": status,
             "reason": (loop.reason if loop else None) or error,
-            **({"gave_up": True} if loop and stop and loop.early_stopping.gives_up(stop, self.done) else {}),
+            **(
+                {"gave_up": True}
+                if loop and stop and loop.early_stopping.stops_without_progress(stop, self.completed_rounds)
+                else {}
+            ),
             **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
             **({} if self.empty is None else {"empty": self.empty}),
             "run": self.run_id,
@@ -441,7 +445,7 @@ class RunSession:
             "strategy": scenario.strategy.name,
             "seed": scenario.seed,
             "clients": experiment.population.num_clients,
-            "rounds": self.done,
+            "rounds": self.completed_rounds,
             "scenario_hash": self.hash,
             **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
             "inputs": [input_entry(one) for one in experiment.inputs],
@@ -468,7 +472,7 @@ class RunSession:
 
     def _describe_interruption(self) -> str:
         """Return how far an interrupted run got, and the command that resumes it."""
-        done = self.done
+        done = self.completed_rounds
         when = f"after round {done} of {self.scenario.rounds}" if done else "before the first round was done"
         if self.previous is None or not self.previous.is_further_than(done, "interrupted"):
             effect = "continues the run" if self.scenario.strategy.resumable else "begins again at round 1"
@@ -486,7 +490,7 @@ class RunSession:
         held = self.folder.holds_lock()
         back = held and self.previous is not None and self.previous.is_further_than(summary["rounds"], status)
         if back and self.previous is not None and self.started is not None:
-            before = replace(self.scenario, rounds=self.previous.planned)
+            before = replace(self.scenario, rounds=self.previous.planned_rounds)
             self.started = replace(self.started, rounds=before.rounds, scenario=dump(before))
             summary = self.previous.restore(path)
             status = str(summary["status"])
@@ -496,7 +500,7 @@ class RunSession:
         self.recorder.close()
         # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
         if self.started is not None and (path / ROUNDS).is_file() and not (path / SPOOL).exists():
-            left = rounds_of(self.run_id, path / ROUNDS) if left is None else left
+            left = read_round_events(self.run_id, path / ROUNDS) if left is None else left
             if left:
                 ended = RunEnded(run=self.run_id, status=status, summary=summary)
                 resend_rounds(self.store, self.started, left, ended, rewrite_all=back)
@@ -515,7 +519,7 @@ class RunSession:
                 self.folder.write_params(self.results[0])
                 write_model_files(self.experiment, self.results[0], path)
             self.recorder.flush()
-            known = rounds_of(self.run_id, path / ROUNDS)
+            known = read_round_events(self.run_id, path / ROUNDS)
             found = find_missing_rounds(self.store, self.run_id, known) if self.bound_for is None else []
             again = found or []
             if again:

@@ -19,7 +19,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.outputs import resolve_output_path
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flat_settings, hide_passwords
+from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flatten_settings, hide_passwords
 from fedsim.system.portable import lock
 
 log = logging.getLogger(__name__)
@@ -154,7 +154,7 @@ class MlflowSink(Sink):
         else:
             run = self._client.create_run(self._experiment_id, run_name=event.name, tags={"fedsim.run": event.run})
         self._run_id = run.info.run_id
-        params = {self._sanitize_key(name): _param_text(value) for name, value in flat_settings(event).items()}
+        params = {self._sanitize_key(name): _param_text(value) for name, value in flatten_settings(event).items()}
         # MLflow's parameters cannot change, so a run that is resumed with more rounds keeps its first `rounds`.
         self._pending["params"] = [Param(key, text) for key, text in params.items() if key not in run.data.params]
 

@@ -85,7 +85,7 @@ class HttpSink(SpoolingSink):
                 with open(aside, "a", encoding="utf-8") as file:
                     file.write(f"{text}\n")
 
-    def _let_go(self) -> None:
+    def _close_connection(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -100,7 +100,7 @@ class HttpSink(SpoolingSink):
         try:
             status, text = self._send_request(body, headers)
         except (http.client.HTTPException, ConnectionError):
-            self._let_go()
+            self._close_connection()
             if not reused:
                 raise
             status, text = self._send_request(body, headers)

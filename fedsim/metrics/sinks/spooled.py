@@ -46,7 +46,7 @@ class SpoolingSink(Sink):
         """Deliver all events durably, or raise an exception."""
 
     @abstractmethod
-    def _let_go(self) -> None:
+    def _close_connection(self) -> None:
         """Close the connection that `_deliver_events` opened. `_deliver_events` may be called again afterward."""
 
     @abstractmethod
@@ -56,27 +56,27 @@ class SpoolingSink(Sink):
     def write(self, events: Sequence[Event]) -> None:
         """Deliver events to the receiver, or else to the spool. If both fail, keep them in memory."""
         self._held.extend(events)
-        if self._spool.waiting or not self._try_delivery():
+        if self._spool.has_undelivered_events or not self._try_delivery():
             self._spool_held_events()
 
     def tick(self) -> None:
         """Retry undelivered events, with exponential backoff."""
-        if (self._spool.waiting or self._held) and time.monotonic() >= self._retry_at:
+        if (self._spool.has_undelivered_events or self._held) and time.monotonic() >= self._retry_at:
             self._deliver_spool()
 
     def close(self) -> None:
         """Try once more to deliver the remaining events, and warn if that fails."""
         self._retry_at = 0.0  # ignore the backoff for the last attempt
-        if self._spool.waiting or self._held:
+        if self._spool.has_undelivered_events or self._held:
             self._deliver_spool()
         if self._held:
             log.warning("%d events could not be written to %s or to %s", len(self._held), self, self._spool.path)
-        elif self._spool.waiting and not self._unwelcome:
+        elif self._spool.has_undelivered_events and not self._unwelcome:
             log.warning(
                 "%s holds events that %s did not receive; the next run will deliver them", self._spool.path, self
             )
         self._spool.close()
-        self._let_go()
+        self._close_connection()
 
     def rescue(self, events: Sequence[Event]) -> None:
         """Append to the spool the events that a hanging receiver did not acknowledge."""
@@ -105,7 +105,7 @@ class SpoolingSink(Sink):
             self._held.clear()
 
     def _deliver_spool(self) -> None:
-        if not self._spool.waiting:
+        if not self._spool.has_undelivered_events:
             if not self._try_delivery():
                 self._spool_held_events()
             return
@@ -136,7 +136,7 @@ class SpoolingSink(Sink):
                 other.close()
 
     def _record_failure(self, error: Exception) -> None:
-        self._let_go()
+        self._close_connection()
         is_new = not self._warned or (isinstance(error, UnwelcomeError) and not self._unwelcome)
         self._unwelcome = self._unwelcome or isinstance(error, UnwelcomeError)
         self._retry_at = time.monotonic() + self._wait_s

@@ -52,11 +52,13 @@ def hide_passwords(text: str) -> str:
     return re.sub(r"([?&]\w*password=)[^\s&]*", r"\1***", text)
 
 
-def flat_settings(event: RunStarted) -> dict[str, Any]:
+def flatten_settings(event: RunStarted) -> dict[str, Any]:
     """Return the settings of a run under the keys that `--set` takes, plus `strategy` for the strategy's name.
 
     >>> text = "client: {lr: 0.1}"
-    >>> flat_settings(RunStarted(run="a", name="a", strategy="fedavg", seed=1, num_clients=2, rounds=3, scenario=text))
+    >>> flatten_settings(
+    ...     RunStarted(run="a", name="a", strategy="fedavg", seed=1, num_clients=2, rounds=3, scenario=text)
+    ... )
     {'client.lr': 0.1, 'strategy': 'fedavg', 'seed': 1, 'rounds': 3}
     """
     import yaml

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flat_settings, hide_passwords
+from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flatten_settings, hide_passwords
 
 _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 255}
 """W&B derives the state of a run from an exit code; its own code for Ctrl-C is 255. Any other status gives 1."""
@@ -91,7 +91,7 @@ class WandbSink(Sink):
             id=event.run,
             name=event.name,
             group=self._folder.parent.name,
-            config={**flat_settings(event), "scenario": hide_passwords(event.scenario)},
+            config={**flatten_settings(event), "scenario": hide_passwords(event.scenario)},
             allow_val_change=True,  # a resumed run may have more rounds
             dir=str(self._folder.absolute()),  # the service of wandb keeps the working directory of its first run
             mode=self._mode,

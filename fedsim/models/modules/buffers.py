@@ -31,7 +31,7 @@ _CONSTANTS = "_fedsim_constant_buffers"
 """The attribute in which `mark_constants` lists a layer's constant buffers."""
 
 
-def buffers_of(module: nn.Module, mode: str) -> Buffers:
+def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
     """Return the layout of the buffers that are part of the model under `average`, `local` or `frozen`."""
     found = [(name, tensor) for name, _, _, tensor in _find_model_buffers(module, mode)]
     return Buffers(
@@ -79,7 +79,7 @@ def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
             )
 
 
-def into_training(module: nn.Module, mode: str) -> None:
+def set_training_mode(module: nn.Module, mode: str) -> None:
     """Put a module into training mode. Under `frozen`, normalization layers keep using their running statistics."""
     module.train()
     for part in find_running_norm_layers(module) if mode == "frozen" else ():

@@ -19,11 +19,11 @@ from fedsim.models.config import Model, OwnModule
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import ModuleBuffers, buffers_of, into_training, mark_constants
+from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constants, set_training_mode
 from fedsim.models.modules.calling import adapt_calls
 from fedsim.models.modules.files import load_file
 from fedsim.plugins.errors import format_error
-from fedsim.system.memory_limit import allocation_failed, memory_limit, out_of_memory
+from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error, memory_limit
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -86,7 +86,7 @@ def build_layout(module: nn.Module, mode: str = "average") -> Layout:
     """
     named = [(name, value) for name, value in module.named_parameters() if value.requires_grad]
     names, shapes = tuple(name for name, _ in named), tuple(tuple(value.shape) for _, value in named)
-    return Layout(names, shapes, buffers_of(module, mode))
+    return Layout(names, shapes, build_buffer_layout(module, mode))
 
 
 def list_trainable(module: nn.Module) -> list[nn.Parameter]:
@@ -116,8 +116,8 @@ def _build_seeded_module(
                     adapt_calls(module, fields)
                 _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=kind))
         except Exception as error:
-            if allocation_failed(error.__cause__ or error):
-                raise CapacityError(f"model: {config.name}: {out_of_memory()}") from error
+            if is_allocation_error(error.__cause__ or error):
+                raise CapacityError(f"model: {config.name}: {describe_allocation_error()}") from error
             if isinstance(error, FedsimError):
                 raise
             raise ScenarioError(f"model: {config.name}: {format_error(error)}") from error
@@ -138,7 +138,7 @@ def _build_seeded_module(
     _check_size(config, module)
     if config.start_file is not None and lora is None:
         load_file(module, config.start_file)
-    into_training(module, config.buffer_mode)
+    set_training_mode(module, config.buffer_mode)
     if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
         # clients a host has trained before.

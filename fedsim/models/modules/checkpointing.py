@@ -71,11 +71,13 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
         for key, value in layer._buffers.items()
         if value is not None and key != RESIDUAL  # That one is large, and training never changes it.
     ]
-    return checkpoint(forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _swapped(buffers)))
+    return checkpoint(
+        forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_earlier_buffers(buffers))
+    )
 
 
 @contextmanager
-def _swapped(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
+def _using_earlier_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
     """Give the recomputation copies of the buffers from before the forward pass, so statistics are updated once."""
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:

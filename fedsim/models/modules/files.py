@@ -63,12 +63,12 @@ def match_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, st
     for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):
         if all(name.startswith(prefix) and name.removeprefix(prefix) in wanted for name in saved):
             return {name: name.removeprefix(prefix) for name in saved}
-    theirs, ours = _by_unwrapped_name(saved), _by_unwrapped_name(wanted)
+    theirs, ours = _map_unwrapped_names(saved), _map_unwrapped_names(wanted)
     matches = {name: ours[bare] for bare, name in theirs.items() if bare in ours and name not in wanted}
     return {name: matches.get(name, name) for name in saved}
 
 
-def _by_unwrapped_name(names: Collection[str]) -> dict[str, str]:
+def _map_unwrapped_names(names: Collection[str]) -> dict[str, str]:
     """Map names without the wrappers' parts to the full names, and leave out the ambiguous ones."""
     groups: dict[str, list[str]] = {}
     for name in names:

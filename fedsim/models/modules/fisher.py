@@ -30,7 +30,7 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
         return found.reshape(-1)
 
     if x.is_cuda and any(isinstance(part, nn.RNNBase) for part in module.modules()):
-        return _by_autograd(scores, weights, x)
+        return _compute_by_autograd(scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
     rows = scores(weights, x[0]).numel()
     part = max(1, CHUNK_ELEMENTS // (size * rows))  # The chunk size affects rounding, so only the module decides it.
@@ -42,12 +42,12 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
         except torch.OutOfMemoryError:
             raise
         except RuntimeError:  # torch.func cannot transform this module
-            return _by_autograd(scores, weights, x)
+            return _compute_by_autograd(scores, weights, x)
         total += torch.cat([found[name].square().sum((0, 1)).flatten() for name in weights]).double()
     return total
 
 
-def _by_autograd(
+def _compute_by_autograd(
     scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
 ) -> Tensor:
     """Compute `compute_fisher_information` with one backward pass for each example and score.

@@ -45,7 +45,7 @@ def was_reseeded(key: int) -> bool:
     return torch.default_generator.initial_seed() != key % 2**63
 
 
-def drawn_since(key: int, device: torch.device = CPU) -> bool:
+def has_drawn_since_seeding(key: int, device: torch.device = CPU) -> bool:
     """Return whether a random number was drawn after `seed_from_key(key, device)`."""
     now = _capture_generator_state(device)
     with restoring_generators(device):

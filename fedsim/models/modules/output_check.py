@@ -21,10 +21,10 @@ def describe_model(config: Model, module: nn.Module) -> str:
     if not isinstance(config, PluginConfig):
         return config.name
     if isinstance(module, ScriptModule):  # Its `forward` is compiled, and is not an attribute of the class.
-        return f"{config.name} ({config.plugin_ref.place})"
+        return f"{config.name} ({config.plugin_ref.location})"
     forward = type(module).forward
     theirs = not forward.__module__.startswith("torch.")
-    return f"{config.name} ({(theirs and locate_definition(forward)) or config.plugin_ref.place})"
+    return f"{config.name} ({(theirs and locate_definition(forward)) or config.plugin_ref.location})"
 
 
 def check_output(output: Any, whose: str) -> Tensor:
@@ -62,7 +62,7 @@ def hash_frozen_tensors(module: nn.Module) -> dict[str, bytes]:
     return fingerprint_state(still | dict(module.named_buffers()))
 
 
-def refuse_counting(loss: Loss, before: dict[str, bytes]) -> None:
+def reject_stateful_loss(loss: Loss, before: dict[str, bytes]) -> None:
     """Reject a loss whose state differs from the digests taken `before` a batch.
 
     Raises

@@ -15,7 +15,7 @@ from transformers.utils import logging as library_logging
 from fedsim.core import ScenarioError
 from fedsim.models.modules.frozen_memory import SMALLEST_TENSOR
 from fedsim.plugins.errors import format_error
-from fedsim.system.memory_limit import allocation_failed
+from fedsim.system.memory_limit import is_allocation_error
 
 if TYPE_CHECKING:
     from transformers import BaseImageProcessor, PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
@@ -130,7 +130,7 @@ def _load(model: HuggingFace, loader: str, what: str, **options: Any) -> Any:
             auto_class = getattr(transformers, loader)
             return auto_class.from_pretrained(folder, trust_remote_code=model.trust_remote_code, **options)
     except Exception as error:  # Damaged files raise errors of many libraries.
-        if allocation_failed(error):
+        if is_allocation_error(error):
             raise
         if "trust_remote_code" in str(error) and not model.trust_remote_code:
             raise ScenarioError(

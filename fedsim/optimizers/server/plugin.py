@@ -26,7 +26,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         found = apply(self, state, update, server)
         if not isinstance(found, tuple) or len(found) != 2 or np.shape(found[1]) != np.shape(update):
             text = f"apply must return (state, update), where the update has shape {np.shape(update)}"
-            raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
+            raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
         return found
 
     return build_plugin_config(extension_point, plugin_ref, "kind", cls, methods={"apply": applying}, guard=CALLED)

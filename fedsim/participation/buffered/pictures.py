@@ -12,7 +12,7 @@ import numpy as np
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.statistics import ArrivalStatistics
 from fedsim.participation.schedules.pictures import BLUE, GREEN, ORANGE, PICTURE_STYLE, create_figure
-from fedsim.system.plot_style import INK, SOFT, plain_ticks
+from fedsim.system.plot_style import INK, SOFT, set_plain_log_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -110,7 +110,7 @@ def draw_staleness(axes: Axes, histogram: Ids) -> None:
         axes.set_title(f"bin width: {width} steps", **NOTE)
     if shares.any() and shares.max() > 100 * shares[shares > 0].min():
         axes.set_yscale("log")
-        plain_ticks(axes.yaxis)
+        set_plain_log_ticks(axes.yaxis)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(axis="y", color="#E8E8E8", lw=0.8)
     axes.set_axisbelow(True)
@@ -128,7 +128,7 @@ def draw_weights(axes: Axes, found: ArrivalStatistics, target: Vector, effective
         axes.scatter(seconds, effective[seen] / target[seen], size / 2, BLUE, label="effective weight")
     if len(seen) and seconds.max() > 10 * seconds.min() > 0:
         axes.set_xscale("log")
-        plain_ticks(axes.xaxis)
+        set_plain_log_ticks(axes.xaxis)
     axes.set(xlabel="seconds per update", ylabel="relative to the target weight", title="Client weights")
     axes.set_ylim(bottom=min(0.0, axes.get_ylim()[0]))
     if unseen := int((found.arrivals == 0).sum()):

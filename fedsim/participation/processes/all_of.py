@@ -13,7 +13,7 @@ from annotated_types import MinLen
 from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, part_of, prefix_problems
+from fedsim.participation.config import Participation, build_part_world, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -84,7 +84,7 @@ class AllOf(Participation):
 
     def inner(self, world: World) -> list[World]:
         """Return each part's `World`: the same clients with a different seed."""
-        return [part_of(world, k) for k in range(len(self.processes))]
+        return [build_part_world(world, k) for k in range(len(self.processes))]
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid options of the parts."""

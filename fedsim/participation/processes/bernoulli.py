@@ -13,7 +13,12 @@ from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, draw_round_uniforms
 from fedsim.participation.config import Participation
-from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
+from fedsim.participation.distributions import (
+    Probabilities,
+    check_probabilities,
+    check_probabilities_for_clients,
+    resolve,
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -30,14 +35,14 @@ class BernoulliProcess:
         return len(self.probabilities)
 
     @cached_property
-    def chances(self) -> BernoulliThresholds:
+    def thresholds(self) -> BernoulliThresholds:
         """The p_i as thresholds for the random draws."""
         return BernoulliThresholds.from_probabilities(self.probabilities)
 
     def cohort(self, round: int) -> Ids:
         """Return the clients whose draw in this round is below their p_i."""
         draws = draw_round_uniforms(self.seed, "participation.bernoulli", round, len(self.probabilities))
-        return np.flatnonzero(draws.below(self.chances)).astype(np.int64)
+        return np.flatnonzero(draws.below(self.thresholds)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,8 +60,8 @@ class Bernoulli(Participation):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for probabilities outside (0, 1]."""
-        yield from probability_problems(self.probabilities)
+        yield from check_probabilities(self.probabilities)
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a list of the wrong length."""
-        yield from probability_problems_in(self.probabilities, world)
+        yield from check_probabilities_for_clients(self.probabilities, world)

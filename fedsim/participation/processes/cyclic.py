@@ -15,7 +15,12 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import stream
 from fedsim.participation import rhythm
 from fedsim.participation.config import Participation
-from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
+from fedsim.participation.distributions import (
+    Probabilities,
+    check_probabilities,
+    check_probabilities_for_clients,
+    resolve,
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -89,7 +94,7 @@ class Cyclic(Participation):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for probabilities outside (0, 1]."""
-        yield from probability_problems(self.probabilities)
+        yield from check_probabilities(self.probabilities)
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
             yield (
                 "phase",
@@ -98,4 +103,4 @@ class Cyclic(Participation):
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a list of the wrong length."""
-        yield from probability_problems_in(self.probabilities, world)
+        yield from check_probabilities_for_clients(self.probabilities, world)

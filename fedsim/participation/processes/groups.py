@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, part_of, prefix_problems
+from fedsim.participation.config import Participation, build_part_world, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -174,4 +174,4 @@ class Groups(Participation):
     def inner(self, world: World) -> list[World]:
         """Return the `World` (seed and clients) in which each group's process is built."""
         starts = self.starts(world.num_clients)
-        return [part_of(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))]
+        return [build_part_world(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))]

@@ -13,7 +13,12 @@ from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, Mask, draw_round_uniforms
 from fedsim.participation.config import Participation
-from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
+from fedsim.participation.distributions import (
+    Probabilities,
+    check_probabilities,
+    check_probabilities_for_clients,
+    resolve,
+)
 
 
 class MarkovProcess:
@@ -102,8 +107,8 @@ class Markov(Participation):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for probabilities outside (0, 1]."""
-        yield from probability_problems(self.probabilities)
+        yield from check_probabilities(self.probabilities)
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a list of the wrong length."""
-        yield from probability_problems_in(self.probabilities, world)
+        yield from check_probabilities_for_clients(self.probabilities, world)

@@ -14,7 +14,7 @@ from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import digest, uniforms
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, part_of, prefix_problems
+from fedsim.participation.config import Participation, build_part_world, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullProcess
 
@@ -124,14 +124,14 @@ class Separation(Participation):
     def bare(self, world: World) -> SeparationProcess:
         """Build the process."""
         self.check(world)
-        inner = self.of.process(part_of(world, 0))
+        inner = self.of.process(build_part_world(world, 0))
         if isinstance(inner, FullProcess):
             return SeparationProcess(world.seed, inner, self.rounds, self.size)
         other = digest(world.seed, "participation.separation.frequencies")
         # Keep the inner process, whose p_i may depend on the seed, and redraw only the selection.
         again = SeparationProcess(other, inner, self.rounds, self.size)
         # A second instance of the inner process, because processes are fast only when rounds are requested in order.
-        return SeparationProcess(world.seed, self.of.process(part_of(world, 0)), self.rounds, self.size, again)
+        return SeparationProcess(world.seed, self.of.process(build_part_world(world, 0)), self.rounds, self.size, again)
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid options of the inner process."""
@@ -141,8 +141,8 @@ class Separation(Participation):
         """Yield (key, message) if `size` exceeds the number of clients, or the inner process does not fit them."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
-        yield from prefix_problems("of", self.of.misfits(part_of(world, 0)))
+        yield from prefix_problems("of", self.of.misfits(build_part_world(world, 0)))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
         """Return why the inner process is always empty."""
-        return self.of.nobody_comes(part_of(world, 0), rounds)
+        return self.of.nobody_comes(build_part_world(world, 0), rounds)

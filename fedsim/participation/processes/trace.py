@@ -100,13 +100,13 @@ class Trace(Participation):
         length = float(end.max()) - begin if self.length_s is None else self.length_s
         problems = [
             *unknown_clients(table, world.num_clients),
-            *table.problems_where(start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"),
-            *table.problems_where(
+            *table.report_rows(start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"),
+            *table.report_rows(
                 end <= start, "end_s", lambda row: f"must come after start_s ({start[row]:g}), got {end[row]:g}"
             ),
         ]
         if self.cycle:
-            problems += table.problems_where(
+            problems += table.report_rows(
                 end - begin > length,
                 "end_s",
                 lambda row: f"lies beyond length_s ({length:g}), got {end[row] - begin:g}",

@@ -29,7 +29,7 @@ from fedsim.core import Process, ScenarioError
 from fedsim.core.config.inputs import Signature, read_signature
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.participation.environment import ScheduleHash, packed_row
+from fedsim.participation.environment import ScheduleHash, pack_cohort_bits
 from fedsim.system.files import TEMPORARY, reporting_disk_errors, sync_folder
 
 SCHEDULE_FORMAT = VersionedFormat("schedule")
@@ -82,7 +82,7 @@ def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
             for round in range(1, rounds + 1):
                 cohort = process.cohort(round)
                 running.update(cohort)
-                member.write(packed_row(cohort, clients).tobytes())
+                member.write(pack_cohort_bits(cohort, clients).tobytes())
         scalars = {"rounds": np.int64(rounds), "clients": np.int64(clients), "hash": np.str_(running.hexdigest())}
         for name, value in {**scalars, KEY: np.int64(SCHEDULE_FORMAT.version)}.items():
             with archive.open(_create_zip_entry(name), "w") as member:

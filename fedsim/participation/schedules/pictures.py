@@ -13,7 +13,7 @@ import numpy as np
 
 from fedsim.core.contracts import Vector
 from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, compute_label_correlations, label_shares
-from fedsim.system.plot_style import INK, SOFT, STYLE, plain_ticks
+from fedsim.system.plot_style import INK, SOFT, STYLE, set_plain_log_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -179,7 +179,7 @@ def draw_gaps(axes: Axes, found: ScheduleSummary) -> None:
     )
     if longest > 12 and bars.max() > 30 * max(float(np.median(bars[bars > 0])), 1e-12):
         axes.set_yscale("log")
-        plain_ticks(axes.yaxis)
+        set_plain_log_ticks(axes.yaxis)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(axis="y", color="#E8E8E8", lw=0.8)
     axes.set_axisbelow(True)

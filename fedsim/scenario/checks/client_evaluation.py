@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.core.client_work import OwnWork
-from fedsim.metrics.registry import metric_of
+from fedsim.metrics.registry import get_metric_definition
 from fedsim.scenario.checks.triggers import Found, about
 
 KEY = ("evaluate", "clients")
@@ -66,7 +66,7 @@ def check_held_out_arrivals(server: Any) -> Found:
 @about("stop.metric")
 def check_stop_client_metric(evaluate: Any, stop: Any, personal: Any, model: Any, client: Any) -> Found:
     """Reject a per-client stopping metric unless the evaluation that produces it is enabled."""
-    metric = metric_of(stop.metric)
+    metric = get_metric_definition(stop.metric)
     personalized = personal is not None or model.private_patterns or model.buffer_mode == "local"
     keys = {"own": "clients", "deciles": "clients", "last_seen": "last_seen", "held_out": "held_out"}
     keys["personal"] = "clients" if personalized or client.work.personalizes else "personal_epochs"

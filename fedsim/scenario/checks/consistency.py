@@ -27,7 +27,7 @@ _FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
 """Keys whose values are never converted to float32."""
 
 
-def cross_problems(sections: Mapping[str, Any]) -> Found:
+def check_across_sections(sections: Mapping[str, Any]) -> Found:
     """Yield (key path, message) from each check that applies. `sections` holds only the valid sections."""
     data = sections.get("data")
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
@@ -107,13 +107,13 @@ def _probabilities_unknown(data: Any, participation: Any, folder: str) -> bool:
     # Use placeholder labels and a small population: neither decides whether p_i is known. Fall back to the true
     # size if the config lists individual clients.
     for size in (min(count, 1000), count):
-        world = World(0, size, partial(_any_labels, size), folder)
+        world = World(0, size, partial(_make_placeholder_labels, size), folder)
         if not any(True for _ in ask_config("participation", participation, world, participation.misfits)):
             return _build_process(participation, world) is None
     return False
 
 
-def _any_labels(num_clients: int) -> npt.NDArray[np.int64]:
+def _make_placeholder_labels(num_clients: int) -> npt.NDArray[np.int64]:
     return np.ones((num_clients, 2), np.int64)
 
 
@@ -148,19 +148,19 @@ def _check_optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
 @about("client")
 def check_client_fits_float32(client: Any) -> Found:
     """Reject client settings that would become zero or infinite in float32, the precision of training."""
-    yield from float32_problems(client, ("client",))
+    yield from check_float32_range(client, ("client",))
 
 
 @about("strategy", each=True)
 def check_strategy_fits_float32(strategy: Any) -> Found:
     """Reject strategy settings that would become zero or infinite in float32."""
-    yield from float32_problems(strategy, ("strategy",))
+    yield from check_float32_range(strategy, ("strategy",))
 
 
-def float32_problems(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+def check_float32_range(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, message) for every number in a config that is outside the range of float32.
 
-    >>> list(float32_problems(LocalWork(lr=1e39)))
+    >>> list(check_float32_range(LocalWork(lr=1e39)))
     [(('lr',), 'must be within the range of float32 (magnitudes from 1.4e-45 to 3.4e+38), got 1e+39')]
     """
     if isinstance(config, float) and config and isfinite(config) and not SMALLEST / 2 < abs(config) <= LARGEST:
@@ -172,7 +172,7 @@ def float32_problems(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[
         for field in fields(config):
             value = getattr(config, field.name)
             if field.name not in _FLOAT64_KEYS and not isinstance(value, int | str | None):
-                yield from float32_problems(value, (*path, field.name))
+                yield from check_float32_range(value, (*path, field.name))
     elif isinstance(config, tuple | list):
         for place, value in enumerate(config):
-            yield from float32_problems(value, (*path, str(place)))
+            yield from check_float32_range(value, (*path, str(place)))

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from fedsim.data.table import Table
-from fedsim.scenario.checks.consistency import ask_config, float32_problems
+from fedsim.scenario.checks.consistency import ask_config, check_float32_range
 from fedsim.scenario.checks.goals import walk_processes
 from fedsim.scenario.checks.triggers import Found, about
 
@@ -107,10 +107,10 @@ def check_data_fits_float32(data: Any, model: Any) -> Found:
     """Check that starting points, quadratic centers and `data.divide_by` are within the range of float32."""
     for name in ("divide_by", "centers"):
         yield from (
-            (("data", *keys), message) for keys, message in float32_problems(getattr(data, name, None), (name,))
+            (("data", *keys), message) for keys, message in check_float32_range(getattr(data, name, None), (name,))
         )
     yield from (
-        (("model", *keys), message) for keys, message in float32_problems(getattr(model, "init", None), ("init",))
+        (("model", *keys), message) for keys, message in check_float32_range(getattr(model, "init", None), ("init",))
     )
 
 

@@ -7,13 +7,13 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from fedsim.core import Rule
-from fedsim.metrics.registry import check_rankable, check_target_range, metric_of
+from fedsim.metrics.registry import check_rankable, check_target_range, get_metric_definition
 from fedsim.participation import Participation
 from fedsim.scenario.checks.triggers import Found, about
 
 
 def _is_task_metric(name: str) -> bool:
-    found = metric_of(name)
+    found = get_metric_definition(name)
     return found is not None and found.when == ("task",)
 
 

@@ -11,7 +11,7 @@ from fedsim.core.sums import DELTA, LOST
 from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 
 
-def probe_obstacle(rule: Any, population: Population) -> str | None:
+def find_probe_obstacle(rule: Any, population: Population) -> str | None:
     """Return why a rule cannot be probed, or None. The probe collects only the clients' current and stored updates."""
     if rule.keeps_models:
         return f"in {rule.name} clients train from their own models, so there is no full update at the server's model"
@@ -32,7 +32,7 @@ def check_probed_strategy(probe: Any, strategy: Any) -> Found:
     if not isinstance(strategy, Rule):
         return
     try:
-        text = probe_obstacle(strategy, _build_trial_population(strategy))
+        text = find_probe_obstacle(strategy, _build_trial_population(strategy))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return
     if text is not None:

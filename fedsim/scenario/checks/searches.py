@@ -13,7 +13,7 @@ from annotated_types import Ge, MinLen
 
 from fedsim.scenario.check import INVALID, ValidationContext, read_config
 from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, to_plain_value
-from fedsim.scenario.types import keys_of
+from fedsim.scenario.types import get_config_keys
 
 Count = Annotated[int, Ge(1)]
 
@@ -80,9 +80,9 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
     swept = tree.entries.get("sweep")
     if swept is None or not isinstance(swept.node, MappingNode):
         return tree, None
-    known, entries = keys_of(SearchOptions), swept.node.entries
+    known, entries = get_config_keys(SearchOptions), swept.node.entries
     if "search" not in entries:
-        return _without_search(tree, swept, report), None
+        return _reject_search_options(tree, swept, report), None
     own = MappingNode({key: entry for key, entry in entries.items() if key in known}, swept.node.place)
     how = read_config(own, SearchOptions, ("sweep",), swept.key, report, {})
     axes: dict[str, Any] = {}
@@ -120,10 +120,10 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
     return rest, ParsedSearch(how, axes, seeds, tuple(ends))
 
 
-def _without_search(tree: MappingNode, swept: MappingEntry, report: ValidationContext) -> MappingNode:
+def _reject_search_options(tree: MappingNode, swept: MappingEntry, report: ValidationContext) -> MappingNode:
     """Report and remove the search options and ranges in a `sweep:` that has no `search` key."""
     assert isinstance(swept.node, MappingNode), "checked by the caller"
-    known = {*keys_of(SearchOptions)}
+    known = {*get_config_keys(SearchOptions)}
     astray = {
         key: entry
         for key, entry in swept.node.entries.items()

@@ -19,7 +19,7 @@ from inspect import signature
 from pkgutil import walk_packages
 from typing import Any, TypeVar
 
-from fedsim.core.config.class_cache import of_class
+from fedsim.core.config.class_cache import cache_per_class
 
 Found = Iterator[tuple[tuple[str, ...], str]]
 F = TypeVar("F", bound=Callable[..., Found])
@@ -86,7 +86,7 @@ def list_checks() -> tuple[Check, ...]:
     return tuple(dict.fromkeys(member.check for member in members if isinstance(getattr(member, "check", None), Check)))
 
 
-@of_class
+@cache_per_class
 def get_defaults(cls: type) -> Mapping[str, Any]:
     """Return the defaults of a config's keys."""
     found = {f.name: f.default for f in fields(cls)} if is_dataclass(cls) else {}

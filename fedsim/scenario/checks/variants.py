@@ -25,7 +25,7 @@ from fedsim.scenario.tree import (
     find_node,
     to_plain_value,
 )
-from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, keys_of
+from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
 
 FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",
@@ -54,7 +54,7 @@ class RawVariant:
     method: bool = False
 
     @property
-    def says(self) -> tuple[str, ...]:
+    def overridden_keys(self) -> tuple[str, ...]:
         """The dotted keys that the variant sets, except the name of its strategy."""
         said = (key for key, _ in _iterate_leaves(self.values))
         return tuple(key for key in said if key not in STRATEGY_KEYS)
@@ -110,7 +110,7 @@ def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -
     word = named.node.value if named is not None and isinstance(named.node, ScalarNode) else None
     chosen = strategies.choose_class({"name": word}, folder) if word is not None else None
     if chosen is not None:
-        return keys_of(chosen)
+        return get_config_keys(chosen)
     # Treat text that looks like a plugin reference as one, so that its error is reported. "K: 5" and "lr:high" are
     # names.
     module, _, plugin_ref = str(word).partition(":")

@@ -23,7 +23,7 @@ _kept: ContextVar[_OpenSession | None] = ContextVar("kept", default=None)
 
 
 @contextmanager
-def kept_open() -> Iterator[None]:
+def keeping_session_open() -> Iterator[None]:
     """Keep a session that `connected_to_cluster` opens inside this block open until the block ends."""
     kept = _OpenSession()
     token = _kept.set(kept)

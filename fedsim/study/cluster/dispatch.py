@@ -23,7 +23,7 @@ from fedsim.metrics.spool import SPOOL
 from fedsim.scenario import Ray, Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.store.sink import deliver_spool
-from fedsim.study.batch import CRASHED, STORE, Done, Numbered, RunJob, clean_up_study, in_common_store, summary_in
+from fedsim.study.batch import CRASHED, STORE, Done, Numbered, RunJob, clean_up_study, summary_in, use_shared_store
 from fedsim.study.cluster.connection import connected_to_cluster
 from fedsim.study.cluster.file_transfer import SharedInputs, install, pack_folder
 from fedsim.study.cluster.share import FinishedRun, MachineShare, run_share
@@ -69,7 +69,7 @@ def run_there(
     with signals.handling(), connected_to_cluster(address):
         from fedsim.backends.ray.version_check import check_versions
 
-        signals.listen_again()  # Ray has replaced the signal handlers
+        signals.reinstall_handlers()  # Ray has replaced the signal handlers
         cores = _count_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
         dispatcher = _Dispatcher(check_versions(), parallel, signals, done, report)
         found = group_into_shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
@@ -248,7 +248,7 @@ class _Dispatcher:
 
 def _attach_study_store(job: RunJob) -> Scenario:
     """Return a job's scenario with the study's database, as an absolute path or a URL."""
-    scenario = in_common_store(job.scenario, job.folder)
+    scenario = use_shared_store(job.scenario, job.folder)
     store = scenario.metrics.store
     if store is None or "://" in store:
         return scenario

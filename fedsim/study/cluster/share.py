@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.ray.version_check import VersionCheck, read_software_versions
-from fedsim.core.config.inputs import sent_along
+from fedsim.core.config.inputs import using_transferred_files
 from fedsim.study.batch import Numbered, SequentialRunner
 from fedsim.study.cluster.file_transfer import Files, pack_folder, receive_inputs, unpack, working_folder
 from fedsim.study.lanes import run_together
@@ -78,7 +78,11 @@ def run_share(share: MachineShare) -> dict[int, FinishedRun]:
             found[number] = FinishedRun(result.status, result.exit_code, error, pack_folder(folder))
 
         try:
-            with sent_along(place / "files", share.home), signals.handling(), SequentialRunner(signals) as batch:
+            with (
+                using_transferred_files(place / "files", share.home),
+                signals.handling(),
+                SequentialRunner(signals) as batch,
+            ):
                 run_together({number: batch.run_job(job) for number, job in jobs.items()}, done)
         except Stopped:
             for number in jobs.keys() - found.keys():

@@ -18,7 +18,7 @@ from multiprocessing import current_process
 from multiprocessing.connection import Connection, wait
 
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.system.portable import cores_here
+from fedsim.system.portable import count_usable_cores
 
 WORTH = 1000
 """A study with at least this many rounds in total gains more from worker processes than they take to start."""
@@ -41,7 +41,7 @@ def count_worker_processes(asked: int | None, rounds: int, *, own: bool) -> int:
     """
     if asked is not None:
         return asked
-    return cores_here() if own and rounds >= WORTH else 1
+    return count_usable_cores() if own and rounds >= WORTH else 1
 
 
 def start() -> ForkServer:

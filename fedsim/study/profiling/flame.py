@@ -52,7 +52,7 @@ def draw(profile: Profile, path: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 
-    one = profile.typical
+    one = profile.median_round
     laid = build_timeline_bars(one)
     scale, unit = (1e3, "ms") if one.wall_s < 1 else (1.0, "s")
     figure = Figure(figsize=(9, 1.9 + 0.55 * len(laid)), layout="constrained")

@@ -61,7 +61,7 @@ class Profile:
         return median(one.wall_s for one in self.rounds)
 
     @property
-    def typical(self) -> RoundProfile:
+    def median_round(self) -> RoundProfile:
         """The round with the median duration. Of two middle rounds, it is the longer one."""
         return sorted(self.rounds, key=lambda one: one.wall_s)[len(self.rounds) // 2]
 

@@ -28,12 +28,12 @@ def require_metric(option: str, metric: str, scenarios: Iterable[Scenario]) -> N
     Other errors in the scenarios are ignored here. They are reported when the runs are built.
     """
     from fedsim.engine.experiment import build
-    from fedsim.engine.experiment.reported_metrics import why_unmeasured
+    from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 
     why = None
     for one in scenarios:
         try:
-            why = why_unmeasured(build(one), metric)
+            why = explain_missing_metric(build(one), metric)
         except ScenarioError:
             return
         if why is None:

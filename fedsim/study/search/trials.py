@@ -52,7 +52,7 @@ class TrialScore:
     curve: Mapping[int, float]
 
     @property
-    def how(self) -> str:
+    def status(self) -> str:
         """The trial's status: `finished`, `pruned`, `diverged` or `failed`."""
         if self.value is None:
             return "pruned" if self.curve else "failed"
@@ -68,15 +68,15 @@ class TrialScorer:
     trials: dict[int, TrialScore] = field(default_factory=dict)
 
     @property
-    def higher(self) -> bool:
+    def higher_is_better(self) -> bool:
         """Whether higher values of the metric are better."""
         return higher_is_better(self.metric or HEADLINES[0])
 
     @property
-    def best(self) -> int | None:
+    def best_trial(self) -> int | None:
         """The number of the best finished trial. Ties go to the earliest."""
         ended = {number: one.value for number, one in self.trials.items() if one.value is not None and one.curve}
-        order = sorted(ended, key=lambda number: (-ended[number] if self.higher else ended[number], number))
+        order = sorted(ended, key=lambda number: (-ended[number] if self.higher_is_better else ended[number], number))
         return order[0] if order else None
 
     def compute_pruning_thresholds(self, last: int) -> tuple[tuple[int, float], ...]:
@@ -108,7 +108,7 @@ class TrialScorer:
         ends = [(max(one), one[max(one)]) for one in curves]
         # A run that stopped below a pruning threshold was pruned.
         if any(
-            end in thresholds and (value < thresholds[end] if self.higher else value > thresholds[end])
+            end in thresholds and (value < thresholds[end] if self.higher_is_better else value > thresholds[end])
             for end, value in ends
         ):
             return TrialScore(None, curve)
@@ -165,7 +165,7 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
             known[key] = scorer.score(ended[place * width : (place + 1) * width], stop)
             scorer.trials[new[key][0]] = known[key]
         for one, values in zip(asked, drawn, strict=True):
-            _report_trial(study, one, known[repr(values)], 1 if scorer.higher else -1)
+            _report_trial(study, one, known[repr(values)], 1 if scorer.higher_is_better else -1)
 
 
 def _create_study() -> optuna.Study:
@@ -228,7 +228,7 @@ def _add_pruning(own: Stop | None, scorer: TrialScorer, last: int) -> Stop | Non
     thresholds = scorer.compute_pruning_thresholds(last)
     if not thresholds or (own is not None and own.metric not in (None, scorer.metric)):
         return own
-    own, stricter = own or Stop(), max if scorer.higher else min
+    own, stricter = own or Stop(), max if scorer.higher_is_better else min
     limits = (*(own.worse_than or ()), *thresholds)
     joined = {at: stricter(value for round, value in limits if round == at) for at, _ in limits}
     return replace(own, metric=scorer.metric, worse_than=tuple(joined.items()))

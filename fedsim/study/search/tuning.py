@@ -27,7 +27,7 @@ from fedsim.metrics.registry import HEADLINES, check_rankable
 from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, format_value
-from fedsim.scenario.types import keys_of
+from fedsim.scenario.types import get_config_keys
 from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, run_folders
 from fedsim.study.search.goals import without_target
 from fedsim.study.workers import run_all
@@ -151,7 +151,7 @@ class TuningGrid:
 
 
 def _format_values(values: Mapping[str, Any]) -> str:
-    return TuningResult("", values, ()).words
+    return TuningResult("", values, ()).settings_text
 
 
 def build_tuning_grid(
@@ -253,7 +253,7 @@ def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tup
 
 def _get_config_keys(config: Any) -> Mapping[str, object]:
     kind: type = type(config)
-    return keys_of(kind)
+    return get_config_keys(kind)
 
 
 def _get_dotted(config: Any, key: str) -> Any:
@@ -321,10 +321,10 @@ def run_grid(
     result = Tuning(metric, found.share, found.asked.axes, found.seeds, tried, found.kept, last, averaged)
     best = {
         label: next(cell.compared for cell, one in zip(found.cells, tried, strict=True) if one is picked)
-        for label, picked in result.picked.items()
+        for label, picked in result.best_by_method.items()
     }
     if say is not None:
-        for line in result.sentences:
+        for line in result.summary_lines:
             say(line)
     return result, best
 

@@ -71,13 +71,13 @@ def check_accounting_applies(strategy: Any, participation: Any, client: Any, mod
 
 def unmet_assumptions(strategy: Any, participation: Any, client: Any, model: Any) -> Iterator[str]:
     """Yield a message for each assumption of the privacy accountant that these sections violate."""
-    yield from _sampling_problems(strategy, participation)
+    yield from _check_sampling(strategy, participation)
     if getattr(model, "buffers", None) == "local":
         yield (
             "cannot be combined with model.buffers: local, because the global model would hold the clients' buffers "
             "(such as BatchNorm statistics) without clipping or noise; use buffers: frozen"
         )
-    if type(participation) is Uniform and (key := _client_state(client)):
+    if type(participation) is Uniform and (key := _find_client_state_key(client)):
         # With a fixed cohort size, one client's participation displaces another's. A client that remembers its
         # rounds can therefore reveal earlier samples, and amplification needs them secret. Under Poisson sampling
         # the other clients' draws are independent, and the bound holds for each history of the protected client.
@@ -87,7 +87,7 @@ def unmet_assumptions(strategy: Any, participation: Any, client: Any, model: Any
         )
 
 
-def _client_state(client: Any) -> str | None:
+def _find_client_state_key(client: Any) -> str | None:
     """Return the key under `client:` that lets clients keep state between rounds, or None."""
     if client.carry_batches:
         return "carry_batches"
@@ -96,7 +96,7 @@ def _client_state(client: Any) -> str | None:
     return "work" if isinstance(client.work, PluginConfig) else None
 
 
-def _sampling_problems(strategy: Any, participation: Any) -> Iterator[str]:
+def _check_sampling(strategy: Any, participation: Any) -> Iterator[str]:
     supported = "needs participation of kind full, uniform, or bernoulli with one probability for all clients"
     by_participants = strategy.normalise == "participants"
     kind = type(participation)  # not isinstance: a subclass can sample in any way
