@@ -9,14 +9,15 @@ The layers in `BATCHABLE` also take a lane of A clients. Their inputs and weight
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from fedsim.clients.kernels import winograd
 
@@ -391,14 +392,35 @@ def is_unsafe_in_channels_last(module: nn.Module) -> bool:
       That corrupts the weight gradient or ends the process; see https://github.com/uxlfoundation/oneDNN/issues/6035.
     - A convolution with both stride and dilation along one axis ends the process on very narrow images.
     """
-    for part in module.modules():
-        if isinstance(part, nn.Conv2d | nn.ConvTranspose2d) and set(part.stride) != {1}:
-            channels = (part.out_channels if part.transposed else part.in_channels) // part.groups
-            if set(part.kernel_size) == {1} and channels % 16:
-                return True
-            if any(min(pair) > 1 for pair in zip(as_pair(part.stride), as_pair(part.dilation), strict=True)):
-                return True
-    return False
+    layers = (part for part in module.modules() if isinstance(part, nn.Conv2d | nn.ConvTranspose2d))
+    return any(_is_unsafe_convolution(part.weight, part.stride, part.dilation) for part in layers)
+
+
+def _is_unsafe_convolution(weight: Tensor, stride: int | Sequence[int], dilation: int | Sequence[int]) -> bool:
+    strides = as_pair(stride)
+    overruns = max(strides) > 1 and set(weight.shape[2:]) == {1} and weight.shape[1] % 16 != 0
+    return overruns or any(min(pair) > 1 for pair in zip(strides, as_pair(dilation), strict=True))
+
+
+class UnsafeCallDetector(TorchFunctionMode):
+    """Applies the test of `is_unsafe_in_channels_last` to the calls in a block, including those of `F.conv2d`."""
+
+    found = False
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Collection[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Make the call, and set `found` if it is an unsafe convolution."""
+        if func is torch.conv2d or func is torch.conv_transpose2d:
+            last = ("dilation",) if func is torch.conv2d else ("output_padding", "groups", "dilation")
+            given = dict(zip(("input", "weight", "bias", "stride", "padding", *last), args, strict=False))
+            given |= kwargs or {}
+            self.found |= _is_unsafe_convolution(given["weight"], given.get("stride", 1), given.get("dilation", 1))
+        return func(*args, **(kwargs or {}))
 
 
 def as_pair(value: int | Sequence[int]) -> Pair:

@@ -19,7 +19,14 @@ from torch import Tensor, nn
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.conv_chain import Chain, find_chain
-from fedsim.clients.kernels.conv_layers import Backward, Pass, aten, channels_last, is_unsafe_in_channels_last
+from fedsim.clients.kernels.conv_layers import (
+    Backward,
+    Pass,
+    UnsafeCallDetector,
+    aten,
+    channels_last,
+    is_unsafe_in_channels_last,
+)
 from fedsim.clients.kernels.feed import Step
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked import StackedParameters
@@ -173,7 +180,7 @@ def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
 
 
 def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
-    """Return whether the channels-last format leaves the module's output unchanged.
+    """Return whether the channels-last format is safe for the module's calls and leaves its output unchanged.
 
     The format makes `view` fail, and it permutes dropout masks.
     """
@@ -185,8 +192,9 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
             return output
 
     try:
-        expected, actual = compute_output(torch.clone), compute_output(channels_last)
-        return bool((actual - expected).norm() <= 1e-3 * expected.norm())
+        with UnsafeCallDetector() as detector:
+            expected = compute_output(torch.clone)
+        return not detector.found and bool((compute_output(channels_last) - expected).norm() <= 1e-3 * expected.norm())
     except Exception as error:
         if is_allocation_error(error):
             raise

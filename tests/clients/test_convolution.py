@@ -197,6 +197,15 @@ def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, d
     assert (find_chain(module, shape) is not None) == convolution.find_tuning(module, shape).channels_last == safe
 
 
+@pytest.mark.parametrize("stride", [1, 2])
+def test_functional_calls_that_crash_pytorch_avoid_channels_last(stride):
+    class Shortcut(nn.Conv2d):
+        def forward(self, x):
+            return nn.functional.conv2d(x, self.weight, stride=stride).flatten(1)
+
+    assert convolution.find_tuning(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
+
+
 @pytest.mark.full
 def test_resnet_agrees_with_the_sequential_kernel():
     data = ragged((3, 16, 16), COUNTS)
