@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 import transformers
@@ -20,7 +20,8 @@ from fedsim.system.memory_limit import is_allocation_error
 if TYPE_CHECKING:
     from transformers import BaseImageProcessor, PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-    from fedsim.models.huggingface import HuggingFace
+    from fedsim.models.lora import Lora
+    from fedsim.models.pretrained.files import Snapshot
 
 HEAD = "_fedsim_head"
 """The attribute of a loaded model that names the layers which are not pretrained or belong to the task."""
@@ -32,7 +33,34 @@ _CLASSES = {
 """For each head, the class that loads it and the table of the architectures that have it."""
 
 
-def load_config(model: HuggingFace) -> PreTrainedConfig:
+class PretrainedOptions(Protocol):
+    """The options that loading a model needs. `fedsim.models.huggingface.HuggingFace` describes them."""
+
+    @property
+    def path(self) -> str: ...  # noqa: D102
+
+    @property
+    def head(self) -> str: ...  # noqa: D102
+
+    @property
+    def dtype(self) -> str: ...  # noqa: D102
+
+    @property
+    def train(self) -> str | None: ...  # noqa: D102
+
+    @property
+    def lora(self) -> Lora | None: ...  # noqa: D102
+
+    @property
+    def trust_remote_code(self) -> bool: ...  # noqa: D102
+
+    @property
+    def needs_float32(self) -> bool: ...  # noqa: D102
+
+    def locate(self) -> Snapshot: ...  # noqa: D102
+
+
+def load_config(model: PretrainedOptions) -> PreTrainedConfig:
     """Return the model's configuration, with a padding token.
 
     Raises
@@ -60,7 +88,7 @@ def find_pad_id(config: PreTrainedConfig) -> int:
     return 0
 
 
-def load_tokenizer(model: HuggingFace) -> PreTrainedTokenizerBase:
+def load_tokenizer(model: PretrainedOptions) -> PreTrainedTokenizerBase:
     """Return the model's tokenizer. Raise ScenarioError if it has none."""
     tokenizer: PreTrainedTokenizerBase = _load(model, "AutoTokenizer", "tokenizer")
     if len(tokenizer) <= len(tokenizer.all_special_ids):  # Without its files, transformers makes an empty one.
@@ -68,13 +96,13 @@ def load_tokenizer(model: HuggingFace) -> PreTrainedTokenizerBase:
     return tokenizer
 
 
-def load_image_processor(model: HuggingFace) -> BaseImageProcessor:
+def load_image_processor(model: PretrainedOptions) -> BaseImageProcessor:
     """Return the model's image processor. Raise ScenarioError if it has none."""
     processor: BaseImageProcessor = _load(model, "AutoImageProcessor", "image processor")
     return processor
 
 
-def load_model(model: HuggingFace, num_outputs: int) -> nn.Module:
+def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
     """Return the pretrained model with its head. A new head is drawn from torch's global generator.
 
     Raises
@@ -121,7 +149,7 @@ def silence_transformers() -> Iterator[None]:
             library_logging.enable_progress_bar()
 
 
-def _load(model: HuggingFace, loader: str, what: str, **options: Any) -> Any:
+def _load(model: PretrainedOptions, loader: str, what: str, **options: Any) -> Any:
     """Call `from_pretrained` of one of the Auto classes on the model's folder."""
     folder = model.locate().folder
     try:
@@ -149,7 +177,7 @@ def _has_head(config: PreTrainedConfig, head: str) -> bool:
     return head != "causal_lm" or not is_encoder
 
 
-def _find_head(model: HuggingFace, module: PreTrainedModel, drawn: Collection[str]) -> tuple[str, ...]:
+def _find_head(model: PretrainedOptions, module: PreTrainedModel, drawn: Collection[str]) -> tuple[str, ...]:
     """Return the layers outside the base, and the base's pooler if its weights were `drawn` instead of loaded."""
     outer = {name: layer for name, layer in module.named_children() if layer is not module.base_model}
     head = [name for name, layer in outer.items() if next(layer.parameters(), None) is not None]
