@@ -77,11 +77,11 @@ def place_hosts(
     Examples
     --------
     >>> place_hosts([{"GPU": 1}], nodes=4, gpus_per_host=1)
-    Placement(hosts=1, reserved=1, share=1.0, idle=0)
+    GpuPlacement(hosts=1, reserved=1, share=1.0, idle=0)
     >>> place_hosts([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
-    Placement(hosts=2, reserved=1.0, share=0.5, idle=0)
+    GpuPlacement(hosts=2, reserved=1.0, share=0.5, idle=0)
     >>> place_hosts([{"GPU": 8}], nodes=4)
-    Placement(hosts=4, reserved=1.0, share=1.0, idle=4)
+    GpuPlacement(hosts=4, reserved=1.0, share=1.0, idle=4)
     """
     if hosts is None:
         each = gpus_per_host or 1

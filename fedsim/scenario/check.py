@@ -240,7 +240,7 @@ def _choose_config_class(
 
 def _suggest_alternative(name: str, allowed: AllowedValues) -> str:
     """Return a hint from a choice that offers the requested method under another name, or an empty string."""
-    hints = (cls.suggest(name) for cls in (allowed.members or {}).values() if hasattr(cls, "suggest"))
+    hints = (cls.suggest_usage(name) for cls in (allowed.members or {}).values() if hasattr(cls, "suggest_usage"))
     return next((f"; {hint}" for hint in hints if hint), "")
 
 

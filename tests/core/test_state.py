@@ -78,7 +78,7 @@ def test_arrays_without_an_outline_take_the_structure_of_the_template() -> None:
         ((np.random.default_rng(0),), "own.0 is a Generator"),
         ({(1, 2): 3}, "own has a key of type tuple"),
         (np.array([None]), "own is a ndarray of objects"),
-        ({"head": {"w": 1}, "head.w": 2}, "own.head.w "),
+        ({"head": {"w": 1}, "head.w": 2}, r"own.head.w\b"),
     ],
 )
 def test_what_no_checkpoint_can_hold_is_named(own: Any, said: str) -> None:

@@ -62,7 +62,7 @@ def test_each_example_has_one_owner_and_each_client_its_least(
 ) -> None:
     least = getattr(partition, "min_examples", getattr(partition, "per_client", 1))
     if len(labels) < clients * least:
-        with pytest.raises(ScenarioError, match=rf"data.clients: {clients} clients .* there are {len(labels)}"):
+        with pytest.raises(ScenarioError, match=rf"data.clients: {clients} clients .* {len(labels)}\b"):
             partition.owners(np.array(labels), clients, seed)
         return
     owners = partition.owners(np.array(labels), clients, seed)

@@ -109,7 +109,7 @@ def test_the_test_file_does_not_affect_encoding_or_imputation() -> None:
 def test_held_out_rows_do_not_affect_the_encoding() -> None:
     write(x=X, code=[f"c{k:02}" for k in range(20)], y=[0, 1] * 10)
     data = table(features="all", test_per_client=0.25).load(1)
-    assert data.preprocessing()["features"][1]["categories"] == tuple(f"c{k:02}" for k in sorted(data.order))
+    assert data.describe_preprocessing()["features"][1]["categories"] == tuple(f"c{k:02}" for k in sorted(data.order))
     assert len(data.order) == 12
 
 

@@ -153,7 +153,8 @@ def test_a_rule_that_is_not_linear_cannot_be_probed_through_a_sketch(tmp_path: P
 
 
 def test_every_linear_rule_of_the_catalogue_is_in_the_family() -> None:
-    shown = list_default_strategies({})
+    shown = list_default_strategies({}, buffered=True)
+    assert {"fedbuff", "ace"} <= shown.keys() - list_default_strategies({}).keys()
     # fedavg whose clients send something else, and rules that are not linear in what they send
     short = {module.name for module in iter_modules(shorthands.__path__)}
     others = {name for name, kind in catalogue().items() if name in short or not getattr(kind, "linear", False)}

@@ -84,7 +84,7 @@ def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
         ({"within": "b"}, "by"),
         ({"above": 0.5, "times": 2.0}, "times"),
         ({"above": "a"}, "above"),
-        ({"metric": ROUNDS, "below": 10.0}, "below"),
+        ({"metric": ROUNDS, "below": 10.0, "at": 5}, "at"),
         ({"metric": "accuracy", "above": "b"}, "metric"),
     ],
 )

@@ -62,7 +62,7 @@ def test_the_page_has_the_words_of_the_registry() -> None:
 def test_panels_of_the_page_have_no_titles_of_their_own() -> None:
     found = re.search(r"const PANELS = \[\n(.*?)\n\];", PANELS.read_text(encoding="utf-8"), re.DOTALL)
     assert found is not None
-    first = re.findall(r'(?:metrics: \[|family: |\.\.\.ofClients\()"([a-z0-9_]+)"', found[1])
+    first = re.findall(r'(?:metrics: \[|family: |\.\.\.of(?:Clients|Personal)\()"([a-z0-9_]+)"', found[1])
     assert len(first) == len(found[1].splitlines())
     assert {*first} - {"accuracy"} <= METRICS.keys()  # a task's own, of clients
     assert "title" not in found[1]

@@ -19,6 +19,8 @@ from fedsim.cli import main
 from fedsim.core import World, personal
 from fedsim.core.config import inputs as reading
 from fedsim.core.config.inputs import get_input_marker
+from fedsim.engine.experiment import build
+from fedsim.participation.buffered.file import write_arrivals
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import Scenario, from_dict, load, read_inputs, scenario_hash
@@ -190,6 +192,11 @@ def schedule(folder: Path, version: int) -> None:
     write_schedule(folder / "in.npz", Full().process(World(0, 3)), 4 + version)
 
 
+def arrivals(folder: Path, version: int) -> None:
+    listed = from_dict(BASE | {"server": {"kind": "buffered", "arrivals": [[[0, 0]], [[1 + version, 0]]]}})
+    write_arrivals(folder / "in.npz", build(listed).arrivals, 2)
+
+
 def edges(folder: Path, version: int) -> None:
     (folder / "in.txt").write_text("0 1\n1 2\n" + "2 0\n" * version)
 
@@ -245,6 +252,7 @@ EXAMPLES: list[Example] = [
     ("LocalWork", "app", flower_app, "in", "client.app", {"client": {}}),
     ("ImageFolder", "path", images, "in", "data.path", {"data": IMAGES}),
     ("ImageFolder", "test_path", images, "in", "data.test_path", {"data": {**IMAGES, "path": str(TRAINING_IMAGES)}}),
+    ("BufferedServer", "file", arrivals, "in.npz", "server.file", {"server": {"kind": "buffered"}}),
     ("Femnist", "path", femnist, "in", "data.path", {"data": {"dataset": "femnist"}}),
 ]
 NAMED = {example[0]: example for example in EXAMPLES}

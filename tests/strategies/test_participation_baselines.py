@@ -171,13 +171,13 @@ def test_the_bias_of_fedsteer_over_all_cohorts(refit):
 
 def test_the_probe_shows_the_bias_of_refitting_before_the_step(tmp_path):
     world = {"kind": "bernoulli", "probabilities": AUTHORS["fedsteer"]["probabilities"]}
-    probe = {"every": 4, "draws": 1000, "family": [{"name": "fedavg"}]}
+    probe = {"every": 4, "draws": 4000, "family": [{"name": "fedavg"}]}
     relative = {}
     for refit in ("before", "after"):
         scenario = build_steer_scenario(core_size=3, selection_rounds=1, refit=refit)
         run = fedsim.run(scenario, out=tmp_path / refit, rounds=4, participation=world, probe=probe)
         # In units of the squared standard error of the estimated mean.
-        relative[refit] = (read_metric(run, "probe_bias2.this") / read_metric(run, "probe_variance.this")).item() * 1000
+        relative[refit] = (read_metric(run, "probe_bias2.this") / read_metric(run, "probe_variance.this")).item() * 4000
     assert relative["after"] < 5
     assert relative["before"] > 100
 
