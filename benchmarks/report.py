@@ -12,7 +12,7 @@ from fedsim.clients.numerics import pin_numerics
 
 RESULTS = Path(__file__).with_name("results.md")
 README = Path(__file__).parents[1] / "README.md"
-SHOWN = ("W1", "W2", "W3")
+SHOWN = ("W1", "W2")
 HEADLINE_ROWS = (
     "fedsim serial, 1 node",
     "fedsim processes x 2, 2 nodes",
