@@ -38,9 +38,12 @@ from fedsim.models.modules.frozen_memory import share_frozen
 from fedsim.models.modules.output_check import check_output, describe_model, reject_stateful_loss
 from fedsim.plugins.errors import place_of_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
+from fedsim.system.portable import release_freed_memory
 from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.metric import Measured
 
+LARGE_BATCH_BYTES = 16 << 20
+"""After a batch of this size, evaluation returns the freed memory to the system."""
 _KEY = 1
 
 
@@ -269,7 +272,10 @@ class Evaluator:
                 losses.append(torch.stack([(self._loss.of(output, y).double() * counted).sum(), counted.sum()]))
                 read = self._loss.read(output, y)
                 measured.append([metric.measure(*read) for metric in self._metrics])
+                is_large = x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
                 del x, output, read  # Free large images and logits before the next batch is computed.
+                if is_large:  # The small results can fragment the heap, which then grows with the test set.
+                    release_freed_memory()
             return ChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
 
     def _test_batch(self, number: int) -> tuple[Tensor, Tensor]:
