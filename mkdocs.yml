@@ -97,6 +97,8 @@ nav:
           - reference/configuration/strategy.md
           - reference/configuration/uplink.md
           - reference/configuration/memory.md
+          - reference/configuration/server.md
+          - reference/configuration/personal.md
           - reference/configuration/evaluate.md
           - reference/configuration/probe.md
           - reference/configuration/metrics.md
