@@ -212,7 +212,7 @@ def combination(self: Any, state: Any, cohort: Any) -> Any:
     population = resolve("fedsim.core:Population")
     weights = next((part.weights for part in _parts(state) if isinstance(part, population)), None)
     if weights is None and self.remembers:
-        raise TypeError("the state holds no Population; call fedsim.core.coefficients.coefficients with the weights")
+        raise TypeError("the state holds no Population; call fedsim.core.coefficients.compute_coefficients")
     return resolve("fedsim.core.coefficients:compute_coefficients")(self, state, cohort, weights)
 
 

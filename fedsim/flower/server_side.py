@@ -301,7 +301,7 @@ class _ReceivedUpdates:
         self.layout = layout
         self.deltas: Mapping[int, tuple[Parameters, Parameters]] = {}
 
-    def lanes(self, params: Any, clients: Ids, round: int, **beside: Any) -> Iterator[LaneResult]:
+    def train_lanes(self, params: Any, clients: Ids, round: int, **beside: Any) -> Iterator[LaneResult]:
         """Yield each client's delta and buffers."""
         one = np.ones(1, np.int64)
         for client in clients.tolist():

@@ -154,5 +154,5 @@ card:
       metric: client_accuracy_mean
       of: dirichlet, p 0.02, beta 0.5
       above: dirichlet, p 0.02, beta 1
-  hours: {full: 0.15, quick: 0.01}
+  hours: {full: 0.25, quick: 0.01}
   quick: {rounds: 40, card.seeds: 2, card.last: 1}

@@ -54,5 +54,5 @@ card:
     - {says: SCAFFOLD reaches the published 88.4%, of: scaffold, at: best, within: 0.884, by: 0.01}
     - {says: FedProx reaches the published 88.6%, of: fedprox, at: best, within: 0.886, by: 0.01}
     - {says: FedNova reaches the published 88.1%, of: fednova, at: best, within: 0.881, by: 0.01}
-  hours: {full: 1.5, quick: 0.1}
-  quick: {rounds: 5, card.seeds: 2}
+  hours: {full: 3.5, quick: 0.15}
+  quick: {rounds: 3, card.seeds: 2}

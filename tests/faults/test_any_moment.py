@@ -149,7 +149,7 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
 @pytest.mark.parametrize(
     ("strategy", "phase", "owner", "name"),
     [
-        ("mifa", "choose", ProcessHosts, "_end"),
+        ("mifa", "choose", ProcessHosts, "_stop_host"),
         ("mifa", "choose", ProcessHosts, "_fork"),
         ("mifa", "choose", ProcessHosts, "replace"),
         ("mifa", "choose", HostedGrid, "replace_lost"),

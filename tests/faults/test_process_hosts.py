@@ -115,7 +115,7 @@ def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_ali
         killer.at(point, round)
 
     run = execute(read(scene("fedstale", engine=TWO), {}), out=tmp_path / "a" / "run", at=at)
-    assert ["server._work(" in command for command in commands] == [True, True]
+    assert ["server._run_worker(" in command for command in commands] == [True, True]
     assert_as_undisturbed(run, undisturbed("fedstale"))
     assert "host-lost" in [notice["kind"] for notice in notices(run)]
     assert all(gone(process) for process in killer.places.values())

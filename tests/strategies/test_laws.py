@@ -267,8 +267,8 @@ def dead(forms: Iterable[Rule]) -> set[str]:
     return options - alive
 
 
-AROUND = {"server_noise", "dp_delta"}
-"""Options that act outside the aggregation. test_server_noise.py checks their effect."""
+AROUND = {"server_noise", "dp_delta", "staleness.exponent"}
+"""Options that have no effect in these synchronous rounds. test_server_noise.py and tests/buffered check them."""
 
 
 @pytest.mark.slow

@@ -164,7 +164,7 @@ def _start(target: str, files: Sequence[int], control: socket.socket) -> int:
     else:
         for file in files:
             os.set_inheritable(file, True)
-        pid = os.posix_spawn(sys.executable, _build_command(f"_work({target!r}, {list(files)!r})"), os.environ)
+        pid = os.posix_spawn(sys.executable, _build_command(f"_run_worker({target!r}, {list(files)!r})"), os.environ)
     for file in files:
         os.close(file)  # otherwise the driver would not notice the end of the worker
     return pid

@@ -75,7 +75,7 @@ def listing(
         typer.echo(("\n" if number else "") + f"{word}  ({place})")
         group = f"fedsim.{word.replace('-', '_')}"
         found = {str(vars(cls)["plugin_ref"].text): cls for cls in own if vars(cls)["extension_point"].group == group}
-        places = {text: f" ({vars(cls)['plugin_ref'].place})" for text, cls in found.items()}
+        places = {text: f" ({vars(cls)['plugin_ref'].location})" for text, cls in found.items()}
         registered = {name: _describe_entry_point(point) for name, point in entry_points(group).items()}
         lines = _format_table({**catalogue(), **found}, width, places)
         lines += [f"  {name}  {whose}" for name, whose in registered.items()]

@@ -11,7 +11,6 @@ after a crash. On other systems, only the modules of one process share a segment
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import tempfile
@@ -178,6 +177,8 @@ def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
             file.write(_view_bytes(frozen[name]).data)
         file.flush()
         if seals:
+            import fcntl  # Only systems with memfd_create get here.
+
             fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
         return os.dup(file.fileno())
 
@@ -196,6 +197,8 @@ def _lock_marker_folder() -> Iterator[Path | None]:
     if folder.is_symlink() or folder.stat().st_uid != os.getuid():
         yield None
         return
+    import fcntl  # Only systems with memfd_create get here.
+
     lock = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
