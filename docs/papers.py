@@ -50,7 +50,7 @@ Each claim gets a verdict from the 95% confidence interval (Student's t) of a di
   a verdict by chance.
 - A claim can also compare with a published number. `within: 0.9457, by: 0.005` holds if the whole interval is within
   that tolerance. `at: 10` selects a round, and `at: best` selects each run's best evaluation.
-- Each card lists its differences from the paper.
+- Each card lists its differences from the paper. The hours spent are wall-clock times on a shared machine.
 
 `--set` and `--seeds` enlarge an experiment, and you can repeat the command to continue after an interruption. For
 example, FedStale's authors train for 4,000 rounds at six levels of label swapping. Each level takes about ten times as

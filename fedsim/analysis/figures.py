@@ -163,7 +163,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     if panel.over != "round" and get_metric_or_placeholder(panel.over).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     if _needs_log_x(panel):
-        axes.set_xscale("log")
+        axes.set_xscale("log", nonpositive="mask")
         set_plain_log_ticks(axes.xaxis)
     axes.margins(x=0.01)
     axes.grid(axis="y", color=GRID, lw=0.8)

@@ -168,10 +168,10 @@ def _images(folder: Path) -> None:
     """Write MNIST's four IDX files, with few images of noise."""
     draw = np.random.default_rng(0)
     folder.mkdir(parents=True)
-    for stem, count in (("train", 1500), ("t10k", 60)):
+    for stem, count in (("train", 3000), ("t10k", 60)):
         for part, shape in (("images-idx3", (count, 28, 28)), ("labels-idx1", (count,))):
             sizes = np.array([0x800 | len(shape), *shape], dtype=">u4").tobytes()
-            # as dark as MNIST on average: on bright noise, six images a client, a step of 0.1 diverges
+            # as dark as MNIST on average: on bright noise, twelve images a client, a step of 0.1 diverges
             values = draw.integers(0, 67 if len(shape) > 1 else 10, shape, np.uint8).tobytes()
             (folder / f"{stem}-{part}-ubyte").write_bytes(sizes + values)
 
