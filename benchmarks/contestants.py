@@ -38,10 +38,13 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
             ends.extend(event.wall_time for event in events if isinstance(event, RoundDone))
 
     scenario = read(workload.scenario(data, rounds, engine), {})
-    with tempfile.TemporaryDirectory() as folder, prestart_fork_server(scenario) as zygote:  # as `fedsim.run` does it
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        prestart_fork_server(scenario) as fork_server,
+    ):  # as `fedsim.run` does it
         from fedsim.engine.run.run import execute
 
-        run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()], zygote=zygote)
+        run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()], fork_server=fork_server)
         return ends, run.summary["peak_rss_bytes"]
 
 

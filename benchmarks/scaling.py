@@ -54,7 +54,7 @@ class Echo(NodeGrid):
         statistics = {"clients": 1.0, "examples": 1.0, "loss": 1.0, "delta_square": 1.0}
         return Reply(node, task.round, task.clients, {name: self.sums.copy() for name in task.sums}, statistics)
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """No node has anything to call."""
         return {}
 

@@ -59,7 +59,10 @@ def first_round(engine: str, began: float) -> None:
 
     kind: dict[str, object] = {"kind": engine, "nodes": 4} | ({} if engine == "serial" else {"hosts": 2})
     scenario = load(QUICKSTART, [("engine", kind), ("rounds", 1)])
-    with tempfile.TemporaryDirectory() as folder, prestart_fork_server(scenario) as zygote:  # as `fedsim run` does it
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        prestart_fork_server(scenario) as fork_server,
+    ):  # as `fedsim run` does it
         from fedsim.engine.run.run import execute
 
         asked = time.time()
@@ -71,7 +74,7 @@ def first_round(engine: str, began: float) -> None:
             opening = nullcontext()
         with opening as opened:
             alone = time.time() - asked
-            execute(scenario, out=Path(folder) / "run", at=at, ray=opened, zygote=zygote)
+            execute(scenario, out=Path(folder) / "run", at=at, ray=opened, fork_server=fork_server)
     print("reached", reached[0] - began, alone, reached[0] - asked)
 
 

@@ -108,17 +108,19 @@ class BufferedNode(Node):
         postponed = tuple(sorted(failed.keys() - {job.number for job in work.arrivals}))
         return replace(reply, postponed=postponed, seconds={**reply.seconds, "node": perf_counter() - began})
 
-    def alone(self, task: Task, client: int) -> None:
+    def train_single_client(self, task: Task, client: int) -> None:
         """Train the jobs of one client and discard the results, to find out whether they crash the host."""
         work = task.buffered
         assert work is not None, "a buffered server sends buffered work"
         for job in work.ahead:
             if job.client == client:
-                super().alone(Task(job.version + 1, work.models[job.version], np.array([client]), {}), client)
+                super().train_single_client(
+                    Task(job.version + 1, work.models[job.version], np.array([client]), {}), client
+                )
         for place, job in enumerate(work.arrivals):
             if job.client == client and job.slot < 0:
                 part = self._select_part(task, np.array([place]), _NOBODY, last=False)
-                super().alone(_start_from_version(part, job, work), client)
+                super().train_single_client(_start_from_version(part, job, work), client)
 
     def _open_memories(self, round: int) -> None:
         """Do nothing: `finish_task` opens the memories once for all parts of a step."""

@@ -193,7 +193,7 @@ class Node:
         with_hooks = partial(self._add, replace(task, everyone=None), {}, [])
         return delivery.run(with_hooks if hooked else partial(self._store_local, task.params)).failures
 
-    def alone(self, task: Task, client: int) -> None:
+    def train_single_client(self, task: Task, client: int) -> None:
         """Train one client of a task and discard the result, to find out whether it crashes its host."""
         task, one = self._open(task), np.array([client])
         for _ in self.trainer.train_lanes(task.params, one, task.round, **self._build_training_inputs(task, one)):
@@ -301,7 +301,7 @@ class Node:
         models, _ = self.client_models(params, clients, round)
         return np.asarray(np.concatenate([models[:, first:end] for first, end in ranges.tolist()], axis=1))
 
-    def lend(self, work: Callable[..., Any], *given: Any) -> Any:
+    def run_function(self, work: Callable[..., Any], *given: Any) -> Any:
         """Call the function `work` on this node's host, with the node and `given` as its arguments."""
         return work(self, *given)
 

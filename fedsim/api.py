@@ -124,11 +124,13 @@ def run(
     for warning in warnings(scenario, alone=True):
         log.warning("%s", warning)
     place = None if out is None else os.fspath(out)
-    with prestart_fork_server(scenario) as zygote:
+    with prestart_fork_server(scenario) as fork_server:
         from fedsim.engine.run.run import execute
 
         sinks = [_create_progress_sink()] if verbose else ()
-        return execute(scenario, out=place, overwrite=overwrite, sinks=sinks, callbacks=listeners, zygote=zygote)
+        return execute(
+            scenario, out=place, overwrite=overwrite, sinks=sinks, callbacks=listeners, fork_server=fork_server
+        )
 
 
 def _create_console() -> Console:

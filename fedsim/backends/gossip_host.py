@@ -83,7 +83,7 @@ class PeerHost:
                 values, vectors = node.evaluate_models(arrays["clients"], received)
         return pack(action, {"node": node.index, **values}, **vectors), offer
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
         mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
         return {index: call_node_method(node, method, arguments[index]) for index, node in mine}

@@ -186,11 +186,11 @@ class NodeGrid(FixedGrid):
         """Release everything."""
 
     @abstractmethod
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node that is a key of `arguments`. Return the results in ascending node order."""
 
     def one_node_per_host(self) -> list[int]:
-        """Return one node of each host, so that `each` can call every host once. Empty if hosts cannot evaluate."""
+        """Return one node of each host, to call every host once. The list is empty if hosts cannot evaluate."""
         return []
 
     def check_not_emptied(self, method: str) -> None:
@@ -200,7 +200,7 @@ class NodeGrid(FixedGrid):
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
         """Recompute the weighted sum of all clients' stored vectors called `name`, adding the nodes in order."""
-        parts = self.each("audit", dict.fromkeys(range(self.num_nodes), (weights, name)))
+        parts = self.call_nodes("audit", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])
         for part in parts.values():
             total += part

@@ -205,9 +205,9 @@ class Host:
             self._proximal[proximal_mu] = self._build_trainer(replace(self.plan.work, proximal_mu=proximal_mu))
         return self._proximal[proximal_mu]
 
-    def alone(self, node: int, asked: Task | RecordDict, client: int) -> None:
+    def train_single_client(self, node: int, asked: Task | RecordDict, client: int) -> None:
         """Train one client on its own and discard the result, to find out whether that client crashes the host."""
-        self.nodes[node].alone(asked if isinstance(asked, Task) else _decode_task(asked), client)
+        self.nodes[node].train_single_client(asked if isinstance(asked, Task) else _decode_task(asked), client)
 
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[Publications] = ()
@@ -233,7 +233,7 @@ class Host:
         # Train the lanes of all nodes in one pass; each node then sums its own results.
         return list(finish_tasks(turns, self.streams.train(collect_lanes(turns))))
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
         mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
         return {index: call_node_method(node, method, arguments[index]) for index, node in mine}

@@ -75,7 +75,7 @@ class HostBackend(Protocol):
         ClusterLostError : the host failed with an unexpected error.
         """
 
-    def kept(self, reference: Any, host: int, doing: str) -> Any:
+    def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
         """Like `wait`, but the result stays valid after the host's next call."""
 
     def replace(self, host: int) -> None:
@@ -196,7 +196,7 @@ class HostedGrid(NodeGrid):
             job.reference = self.send(job)
 
     @abstractmethod
-    def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
@@ -324,7 +324,7 @@ class HostedGrid(NodeGrid):
         limit = None if self.timeout_s is None else GRACE_S + self.timeout_s
         for call, clients in job.iterate_task_clients():
             for client in clients.tolist():
-                reference = self.alone(job, call, client)
+                reference = self.train_single_client(job, call, client)
                 try:
                     self.hosts.wait(reference, job.host, f"train client {client} alone", limit)
                 except LostError as lost:
@@ -361,18 +361,18 @@ class HostedGrid(NodeGrid):
             self.hosts.replace(host)
         self._lost.clear()
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes on all hosts in parallel. If a stateless host is lost, replace it and retry."""
         self.check_not_emptied(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_of]
         # Start all calls before waiting for the first.
-        calls = [self.hosts.call(host, "each", method, share) for host, share in enumerate(shares)]
+        calls = [self.hosts.call(host, "call_nodes", method, share) for host, share in enumerate(shares)]
         results: dict[int, Any] = {}
         for host, reference in enumerate(calls):
             for attempt in range(1, ATTEMPTS + 1):
                 try:
-                    # Use `kept`, because these results must stay valid during later calls.
-                    results.update(self.hosts.kept(reference, host, method))
+                    # Use `wait_and_copy`, because these results must stay valid during later calls.
+                    results.update(self.hosts.wait_and_copy(reference, host, method))
                     break
                 except LostError as lost:
                     self.notice(str(lost), kind=lost.kind, host=f"host-{host}")
@@ -381,7 +381,7 @@ class HostedGrid(NodeGrid):
                         self._lost.add(host)
                         raise HostLostError(f"{lost}, during {method}") from lost
                     self.hosts.replace(host)
-                    reference = self.hosts.call(host, "each", method, shares[host])
+                    reference = self.hosts.call(host, "call_nodes", method, shares[host])
         self.emptied = False
         return dict(sorted(results.items()))
 
@@ -407,8 +407,10 @@ class HostedGrid(NodeGrid):
         """Return `cpu`, or the model names of the hosts' GPUs."""
         if self.device == "cpu":
             return "cpu"
-        calls = [self.hosts.call(host, "gpu_name") for host in range(len(self.nodes_of))]
-        return ", ".join(sorted({self.hosts.kept(call, host, "name its GPU") for host, call in enumerate(calls)}))
+        calls = [self.hosts.call(host, "get_gpu_name") for host in range(len(self.nodes_of))]
+        return ", ".join(
+            sorted({self.hosts.wait_and_copy(call, host, "name its GPU") for host, call in enumerate(calls)})
+        )
 
     def close(self) -> None:
         """End the hosts."""

@@ -57,9 +57,9 @@ class SerialGrid(NodeGrid):
         self.host_seconds = {"serial": seconds}
         return dict(zip(ordered, contents, strict=True))
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on the given nodes, one after the other, and return the results by node."""
-        found: dict[int, Any] = self.host.each(method, arguments)
+        found: dict[int, Any] = self.host.call_nodes(method, arguments)
         return found
 
     def one_node_per_host(self) -> list[int]:

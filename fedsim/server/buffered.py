@@ -57,7 +57,7 @@ class BufferedStrategy(RuleStrategy):
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
         """Return the nodes' work for a step."""
         if self._lane_size is None:  # Only the hosts know it, because it depends on their device.
-            self._lane_size = grid.each("get_lane_size", {0: ()})[0]
+            self._lane_size = grid.call_nodes("get_lane_size", {0: ()})[0]
         return super().choose(server_round, grid)
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:

@@ -189,7 +189,7 @@ class ClusterStrategy(Coordinator, Constant):
         """Call a method on the clients' nodes, and return one row per client."""
         places = dict(group_by_node(clients, self.num_nodes))
         calls = {node: ask(here) for node, here in places.items()}
-        answers = grid.each(next(iter(calls.values()))[0], {node: call[1:] for node, call in calls.items()})
+        answers = grid.call_nodes(next(iter(calls.values()))[0], {node: call[1:] for node, call in calls.items()})
         rows = np.concatenate([answers[node] for node in places])
         found = np.empty_like(rows)
         found[np.concatenate([*places.values()])] = rows  # From the order of nodes to the order of `clients`.

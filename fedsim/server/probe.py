@@ -487,7 +487,7 @@ class Prober:
         if correction is not None:
             order = order.beside(correction.order(corrected, everybody))
         asked = {node: (params, clients[ids[node]], round, sketch, order.at(ids[node])) for node in ids}
-        parts = grid.each("probe", asked)
+        parts = grid.call_nodes("probe", asked)
         fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():
             fresh[ids[node]], stale[ids[node]] = deltas, memories

@@ -74,7 +74,7 @@ class BlockGrid(NodeGrid):
         round = next(iter(sent.tasks.values())).round
         if round not in self._results:
             last = min(round + self._block - 1, self._rounds)
-            (results,) = self._hosts.each("lend", {0: (run_block, self._strategy, round, last)}).values()
+            (results,) = self._hosts.call_nodes("run_function", {0: (run_block, self._strategy, round, last)}).values()
             self._results = dict(enumerate(results, round))
             each_s = max(1e-9, sum(one.seconds for one in results) / len(results))
             self._block = max(1, min(self._most, int(BLOCK_S / each_s)))
@@ -89,9 +89,9 @@ class BlockGrid(NodeGrid):
         """Return the hosts' replies to some messages."""
         return self._hosts.gather(message_ids)
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes on their hosts."""
-        return self._hosts.each(method, arguments)
+        return self._hosts.call_nodes(method, arguments)
 
     def one_node_per_host(self) -> list[int]:
         """Return the first node of each host."""

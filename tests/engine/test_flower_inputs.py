@@ -71,9 +71,9 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
     node.restore = lambda folder, round: found.append((folder / "node-0.txt").read_text())
     grid = FlowerGrid(cast("Grid", Link([], Mock(nodes=[node]))), 1, stateful=False)
     place, found = CheckpointURL(f"memory://{tmp_path}/round-3"), list[str]()
-    (told,) = grid.each("save", {0: (place, 3)}).values()
+    (told,) = grid.call_nodes("save", {0: (place, 3)}).values()
     assert [*told] == ["node-0.txt"]
-    grid.each("restore", {0: (place, 3)})
+    grid.call_nodes("restore", {0: (place, 3)})
     assert found == ["3"]
 
 
@@ -85,6 +85,6 @@ def test_nothing_is_saved_while_a_lost_node_is_waited_for(stateful: bool, monkey
     monkeypatch.setattr(link, "push_messages", lambda _: ["never answered"])
     monkeypatch.setattr(link, "get_node_ids", Mock(side_effect=[[], KeyboardInterrupt]))
     with pytest.raises(HostLostError if stateful else KeyboardInterrupt):
-        grid.each("save", {0: (None, 1)})
+        grid.call_nodes("save", {0: (None, 1)})
     with pytest.raises(HostLostError, match="cannot call save"):
-        grid.each("save", {0: (None, 1)})
+        grid.call_nodes("save", {0: (None, 1)})

@@ -74,9 +74,9 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, l
         def one_node_per_host(self) -> list[int]:
             return [*range(hosts)]
 
-        def each(self, method: str, arguments: Any) -> dict[int, Any]:
+        def call_nodes(self, method: str, arguments: Any) -> dict[int, Any]:
             reached.append(len(arguments))
-            return super().each(method, arguments)
+            return super().call_nodes(method, arguments)
 
     return experiment, HostEvaluation(experiment, Grid(experiment.host_plan(), experiment.data, 8)), reached
 

@@ -70,9 +70,9 @@ def test_the_parent_of_hosts_starts_before_the_driver_loads_torch(call: str, tmp
     script = f"""
 import sys, fedsim
 from fedsim.cli import main
-from fedsim.backends.processes import fork_server as zygote
+from fedsim.backends.processes import fork_server
 FILE, KIND = sys.argv[1], "engine.kind=processes"
-zygote.ForkServer = lambda: sys.exit("late" if "torch" in sys.modules else "early")
+fork_server.ForkServer = lambda: sys.exit("late" if "torch" in sys.modules else "early")
 {call}
 """
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"

@@ -76,7 +76,7 @@ def test_a_checkpoint_that_lacks_a_strategys_own_state_is_passed_over(
 def test_a_host_that_is_lost_after_the_last_round_costs_no_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    scenario, each, asked = read(SCENARIO | {"strategy": STRATEGIES["gossip"]}, {}), SerialGrid.each, []
+    scenario, each, asked = read(SCENARIO | {"strategy": STRATEGIES["gossip"]}, {}), SerialGrid.call_nodes, []
 
     def lost_once(grid: SerialGrid, method: str, arguments: Any) -> Any:
         asked.append(method)
@@ -84,7 +84,7 @@ def test_a_host_that_is_lost_after_the_last_round_costs_no_model(
             raise HostLostError("gone")
         return each(grid, method, arguments)
 
-    monkeypatch.setattr(SerialGrid, "each", lost_once)
+    monkeypatch.setattr(SerialGrid, "call_nodes", lost_once)
     straight, run = (execute(scenario, out=tmp_path / name) for name in ("straight", "run"))
     assert asked.count("export") == 3
     assert run.summary["params_sha256"] == straight.summary["params_sha256"]

@@ -55,7 +55,7 @@ class Killer:
         ready = ProcessHosts._await_ready
 
         def noted(hosts: ProcessHosts, host: int) -> str:
-            self.places |= {host: hosts.places[host].process, -1: hosts._zygote._process.pid}
+            self.places |= {host: hosts.places[host].process, -1: hosts._fork_server._process.pid}
             return ready(hosts, host)
 
         monkeypatch.setattr(ProcessHosts, "_await_ready", noted)

@@ -152,17 +152,17 @@ def test_hosts_play_blocks_of_steps_and_each_step_is_as_if_alone(
     """Two messages bring 16 steps and 24, and every row and checkpoint is that of steps played one by one."""
     messages: list[str] = []
     monkeypatch.setattr(round_blocks, "BLOCK_S", 1e9)
-    asked = HostedGrid.each
+    asked = HostedGrid.call_nodes
 
-    def each(self: Any, method: str, arguments: Any) -> Any:
+    def call_nodes(self: Any, method: str, arguments: Any) -> Any:
         messages.append(method)
         return asked(self, method, arguments)
 
-    monkeypatch.setattr(HostedGrid, "each", each)
+    monkeypatch.setattr(HostedGrid, "call_nodes", call_nodes)
     alone = fedsim.run(WORLD | {"engine": {"kind": "serial"}}, out=tmp_path / "alone")
     saved = {"engine": {"kind": "processes", "hosts": 2}, "checkpoint": {"every": 10}}
     blocks = fedsim.run(WORLD | saved, out=tmp_path / "blocks")
-    assert messages.count("lend") == 2
+    assert messages.count("run_function") == 2
     assert blocks.summary["params_sha256"] == alone.summary["params_sha256"]
     tables = [run.rounds.query("metric in ('train_loss', 'update_norm', 'bytes_up')") for run in (alone, blocks)]
     assert tables[0]["value"].tolist() == tables[1]["value"].tolist()

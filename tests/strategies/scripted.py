@@ -93,7 +93,7 @@ class ScriptedGrid(NodeGrid):
     def pull_messages(self, message_ids: Any) -> Any:
         return self.order(list(super().pull_messages(message_ids)))
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         return {node: getattr(self.nodes[node], method)(*given) for node, given in arguments.items()}
 
     def describe(self) -> dict[str, Any]:

@@ -83,11 +83,11 @@ class RemoteAppHost:
         self._problem: ScenarioError | None = None
         try:
             self._host = AppHost(app, seed)
-        # Reported by `ready`. Raising here would kill the actor and lose its output.
+        # Reported by `report_startup`. Raising here would kill the actor and lose its output.
         except ScenarioError as problem:
             self._problem = problem
 
-    def ready(self) -> tuple[str | None, CapturedOutput]:
+    def report_startup(self) -> tuple[str | None, CapturedOutput]:
         """Return the error from loading the app, or None, and the output so far."""
         return None if self._problem is None else str(self._problem), self._read_output()
 

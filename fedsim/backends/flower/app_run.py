@@ -96,7 +96,7 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
     actors: list[Any] = [actor.remote(app, seed) for _ in range(num_hosts)]
     try:
         for made in actors:
-            problem, output = _get(made.ready.remote())
+            problem, output = _get(made.report_startup.remote())
             _print_output(output)
             if problem is not None:
                 raise ScenarioError(problem)

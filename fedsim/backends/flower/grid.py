@@ -229,7 +229,7 @@ class FlowerGrid(NodeGrid):
         self._wait_for_nodes()
         self._collect()
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a node method on each given node: `save`, `restore`, or one of `client_app.QUERIES`."""
         self.check_not_emptied(method)
         self._collect()

@@ -35,14 +35,14 @@ class ProcessGrid(HostedGrid):
         data: Any,
         costs: Mapping[int, float],
         hosts: int,
-        zygote: ForkServer,
+        fork_server: ForkServer,
         *,
         cost: Cost | None = None,
         **options: Any,
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._cost = cost
-        self.hosts = ProcessHosts(self.worker_type, plan, data, self.held_by, zygote, self.notice)
+        self.hosts = ProcessHosts(self.worker_type, plan, data, self.held_by, fork_server, self.notice)
 
     def send_work(self, work: Work) -> SentWork:
         """Send a round's work to the hosts. Tasks are sent directly, without Flower messages."""
@@ -84,9 +84,9 @@ class ProcessGrid(HostedGrid):
     def _build_arguments(self, job: NodeJob) -> tuple[Any, ...]:
         return [(node, _decode_if_task(asked)) for node, asked in job.calls], self.published
 
-    def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
-        return self.hosts.call(job.host, "alone", call[0], _decode_if_task(call[1]), client)
+        return self.hosts.call(job.host, "train_single_client", call[0], _decode_if_task(call[1]), client)
 
 
 def _decode_if_task(asked: Any) -> Any:

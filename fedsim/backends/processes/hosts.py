@@ -82,7 +82,7 @@ class ProcessHosts:
     ----------
     worker : the `Worker` class that each process runs.
     nodes_of : the nodes of each host.
-    zygote : the fork server that starts the processes.
+    fork_server : the fork server that starts the processes.
     notice : called with a message when a wait takes long.
     """
 
@@ -94,13 +94,13 @@ class ProcessHosts:
         plan: HostPlan,
         data: Any,
         nodes_of: Sequence[Sequence[int]],
-        zygote: ForkServer,
+        fork_server: ForkServer,
         notice: Notice,
     ) -> None:
         self.plan, self.nodes_of, self.notice = plan, nodes_of, notice
         self.limit_s: float | None = None
         self.packer, self.reader = Packer(), SharedMemoryReader()
-        self._zygote = zygote
+        self._fork_server = fork_server
         self._own: ForkServer | None = None
         self._numbers = count(1)
         # This counts the whole machine, so only a later increase can concern our hosts.
@@ -171,7 +171,7 @@ class ProcessHosts:
         except (OSError, ValueError) as gone:
             raise LostError("host-lost", f"{self.name(host)} was lost before its reply was read ({gone})") from gone
 
-    def kept(self, reference: int, host: int, doing: str) -> Any:
+    def wait_and_copy(self, reference: int, host: int, doing: str) -> Any:
         """Wait for a call's result, and return a copy that stays valid after the host's next call."""
         return self._unpack_answer(self._await_answer(reference, host, doing), host, copy=True)
 
@@ -195,14 +195,17 @@ class ProcessHosts:
             self._own.close()
 
     def _fork(self, host: int) -> HostProcess:
-        if not self._zygote.alive:  # The fork server was killed, and its hosts with it.
-            self._zygote = self._own = ForkServer()
-        place = HostProcess(*self._zygote.fork())
+        if not self._fork_server.alive:  # The fork server was killed, and its hosts with it.
+            self._fork_server = self._own = ForkServer()
+        place = HostProcess(*self._fork_server.fork())
         packed = self.packer.pack_without_writing(
             (self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None)
         )
         # Regular calls are numbered from 1, so these numbers are free.
-        for number, method, given in ((0, "open", packed), (-1, "ready", self.packer.pack_without_writing(()))):
+        for number, method, given in (
+            (0, "open", packed),
+            (-1, "report_startup", self.packer.pack_without_writing(())),
+        ):
             with suppress(OSError):
                 place.connection.send_bytes(pickle.dumps((number, method, given)))
         return place
@@ -217,7 +220,7 @@ class ProcessHosts:
         """
         try:
             for number in (0, -1):
-                description = self.kept(number, host, "start")
+                description = self.wait_and_copy(number, host, "start")
         except LostError as lost:
             kind = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             raise kind(f"{self.name(host)} cannot start: {lost}") from lost
@@ -229,11 +232,11 @@ class ProcessHosts:
         place = self.places[host]
         self.reader.unmap_segment(place.process)
         place.close()
-        self._zygote.stop_worker(place.process)  # The fork server must reap the process, or it stays a zombie.
+        self._fork_server.stop_worker(place.process)  # The fork server must reap the process, or it stays a zombie.
 
     def _diagnose_loss(self, host: int) -> LostError:
         """Find out why a host ended, and return the matching error."""
-        code = self._zygote.stop_worker(self.places[host].process)
+        code = self._fork_server.stop_worker(self.places[host].process)
         kills = count_oom_kills()
         # Require both signs: another process may have run out of memory, and a user may have killed the host.
         if kills > self._killed_for_memory and code == -signal.SIGKILL:

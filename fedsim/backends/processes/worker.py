@@ -41,12 +41,12 @@ class Worker:
         self.host = self.host_type(plan, data, nodes)
         self._published: deque[Packer] = deque()
 
-    def ready(self) -> str:
+    def report_startup(self) -> str:
         """Describe this host's training kernel."""
         training: str = self.host.trainer.describe()
         return training
 
-    def gpu_name(self) -> str:
+    def get_gpu_name(self) -> str:
         """Return the model name of this host's GPU."""
         return gpu.get_gpu_name()
 
@@ -67,13 +67,13 @@ class Worker:
             self._published.popleft().close()
         return replies, seconds, list(self._published[-1].write([offers]))
 
-    def alone(self, node: int, content: Any, client: int) -> None:
+    def train_single_client(self, node: int, content: Any, client: int) -> None:
         """Train one client of a task as a trial, to find out whether it crashes the host."""
-        self.host.alone(node, content, client)
+        self.host.train_single_client(node, content, client)
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of this host's nodes."""
-        found: dict[int, Any] = self.host.each(method, arguments)
+        found: dict[int, Any] = self.host.call_nodes(method, arguments)
         return found
 
 

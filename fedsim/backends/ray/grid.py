@@ -39,9 +39,9 @@ class _HostActor(HostActor):
         posted = transport.detach(replies, self.shared) if tasks and self.beside else [{}] * len(replies)
         return replies, seconds, [ray.put(offers)] if offers else [], posted
 
-    def alone(self, call: Call, client: int, *given: Any) -> None:
+    def train_single_client(self, call: Call, client: int, *given: Any) -> None:
         """Train one client of a task on its own, to find out whether that client crashes its host."""
-        self.host.alone(*transport.unpack(call, given, self.reader), client)
+        self.host.train_single_client(*transport.unpack(call, given, self.reader), client)
 
 
 class RayGrid(HostedGrid):
@@ -100,9 +100,9 @@ class RayGrid(HostedGrid):
                 raise HostLostError(f"host {job.host} needs the models of another host, which was lost") from cause
             raise
 
-    def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
-        return self.hosts.call(job.host, "alone", call, client, *self._build_arguments(job))
+        return self.hosts.call(job.host, "train_single_client", call, client, *self._build_arguments(job))
 
     def _build_arguments(self, job: NodeJob) -> list[Any]:
         assert isinstance(job, RayJob)

@@ -59,16 +59,18 @@ class HostActor:
         self._failure: Exception | None = None
         try:
             self.host = self.host_type(plan, data, nodes)
-        except Exception as error:  # raised by `ready`, because Ray drops the type of an error in a constructor
+        except (
+            Exception
+        ) as error:  # raised by `report_startup`, because Ray drops the type of an error in a constructor
             self._failure = error
 
-    def ready(self) -> tuple[str, int, str, int]:
+    def report_startup(self) -> tuple[str, int, str, int]:
         """Return the description of the training, the process ID, Ray's node ID and the machine's free RAM."""
         if self._failure is not None:
             raise self._failure
         return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
 
-    def gpu_name(self) -> str:
+    def get_gpu_name(self) -> str:
         """Return the model name of this host's GPU."""
         return gpu.get_gpu_name()
 
@@ -80,13 +82,13 @@ class HostActor:
             self.beside = False
         return self.beside
 
-    def software(self) -> dict[str, str]:
+    def read_software_versions(self) -> dict[str, str]:
         """Return this host's software versions."""
         return version_check.read_software_versions()
 
-    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of this host's nodes."""
-        found: dict[int, Any] = self.host.each(method, arguments)
+        found: dict[int, Any] = self.host.call_nodes(method, arguments)
         return found
 
 
@@ -216,7 +218,7 @@ class RayHosts:
             if pulse.seconds_since_heartbeat() > hosted_grid.HUNG_S:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HUNG_S:g} s")
 
-    def kept(self, reference: Any, host: int, doing: str) -> Any:
+    def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
         """Return a call's result. Unlike shared memory, a Ray object stays valid after the host's next call."""
         return self.wait(reference, host, doing)
 
@@ -267,7 +269,7 @@ class RayHosts:
         CapacityError : the cluster has no free resources for the host.
         ClusterLostError : the host dies while it starts.
         """
-        reference = self.actors[host].ready.remote()
+        reference = self.actors[host].report_startup.remote()
         began = said = time.monotonic()
         while True:
             try:
@@ -296,7 +298,7 @@ class RayHosts:
                     # A likely cause is a machine that joined late and lacks fedsim. This check names it.
                     version_check.check_versions([{**self._share, **self.resources[host]}])
                     raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
-                reference = self.actors[host].ready.remote()
+                reference = self.actors[host].report_startup.remote()
             except OSError as error:
                 raise self._build_connection_error(error) from error
             self.check_cluster()
@@ -323,7 +325,7 @@ class RayHosts:
     def _check_software(self, host: int, node: str) -> None:
         """Check the software versions of a machine that joined the cluster after the run began."""
         if node not in self._versions.passed:
-            found = ray.get(self.actors[host].software.remote(), timeout=version_check.CHECK_S)
+            found = ray.get(self.actors[host].read_software_versions.remote(), timeout=version_check.CHECK_S)
             self._versions.check(node, _find_node_address(node), found)
 
     def _stop_host(self, host: int) -> None:

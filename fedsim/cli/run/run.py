@@ -32,7 +32,7 @@ def run(
     for warning in () if quiet else warnings(loaded, alone=True):
         typer.echo(str(warning), err=True)
 
-    with prestart_fork_server(loaded) as zygote:
+    with prestart_fork_server(loaded) as fork_server:
         from rich.console import Console
 
         # Import the engine only now, so that scenario errors are reported without waiting for PyTorch.
@@ -40,6 +40,6 @@ def run(
         from fedsim.metrics.sinks.console import ConsoleSink
 
         sinks = [] if quiet else [ConsoleSink(Console())]
-        done = execute(loaded, out=out, overwrite=overwrite, sinks=sinks, zygote=zygote)
+        done = execute(loaded, out=out, overwrite=overwrite, sinks=sinks, fork_server=fork_server)
     if done.status == "diverged":
         raise NonFiniteError(done.summary["reason"])

@@ -52,7 +52,7 @@ class HostEvaluation:
     def _run_on(self, nodes: list[int], job: Job, count: int) -> list[ChunkResults]:
         cuts = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
         calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(cuts), strict=True)}
-        answers = self._grid.each("evaluate", calls)
+        answers = self._grid.call_nodes("evaluate", calls)
         return [answers[node] for node in nodes]
 
     @cached_property

@@ -39,7 +39,7 @@ class PersonalEvaluation:
             places = {node: np.flatnonzero(uses & (clients % count == node)) for node in range(count)}
             settings = round, per_client.has_own_models, self.experiment.scenario.personal_epochs
             calls = {node: (params, clients[place], *settings) for node, place in places.items() if len(place)}
-            for node, rows in self.grid.each("evaluate_clients", calls).items():
+            for node, rows in self.grid.call_nodes("evaluate_clients", calls).items():
                 found[:, places[node]] = rows
         scores = NodeScores(found[0] == 1, found[1], found[2])
         if unwarned and scores.has_state.any():

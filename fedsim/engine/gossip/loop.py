@@ -112,7 +112,7 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.total), np.float32)  # (N, d + b)
         asked = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))
-        for clients, models in self.grid.each("export", asked).values():
+        for clients, models in self.grid.call_nodes("export", asked).values():
             nodes[clients] = models
         mean = np.add.reduce(nodes, axis=0, dtype=np.float64) / count
         return {"nodes": nodes, **self.experiment.trainer.to_state_dict(mean.astype(np.float32))}, nodes

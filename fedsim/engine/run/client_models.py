@@ -50,7 +50,7 @@ def write_client_models(
     names = trainer.personal_names
     if not names:
         return
-    stateful = grid.each("find_personalized_clients", dict.fromkeys(range(grid.num_nodes), (round,)))
+    stateful = grid.call_nodes("find_personalized_clients", dict.fromkeys(range(grid.num_nodes), (round,)))
     seen = np.sort(np.concatenate([*stateful.values()]))
     groups = []  # Each has a server model, the clients to fetch, and the ids of their records.
     for number, (params, members) in enumerate(models):
@@ -68,7 +68,7 @@ def write_client_models(
         places = dict(group_by_node(clients, grid.num_nodes))
         calls = {node: (params, clients[here], round, ranges) for node, here in places.items()}
         rows = np.empty((len(clients), sum(sizes[name] for name in names)), np.float32)
-        for node, found in grid.each("read_client_tensors", calls).items():
+        for node, found in grid.call_nodes("read_client_tensors", calls).items():
             rows[places[node]] = found
         return rows
 

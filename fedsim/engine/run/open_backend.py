@@ -42,7 +42,7 @@ def open_grid(
     ray: RaySession | None = None,
     notice: Callable[..., None] | None = None,
     flower: FlowerGrid | None = None,
-    zygote: ForkServer | None = None,
+    fork_server: ForkServer | None = None,
 ) -> Iterator[NodeGrid]:
     """Open the back end that the scenario selects, and close it when the `with` block ends.
 
@@ -52,7 +52,7 @@ def open_grid(
     ray : an open Ray session to use, which stays open. Without one, a Ray back end starts its own.
     notice : reports long waits and lost hosts.
     flower : the grid of the Flower app that contains this run.
-    zygote : a fork server for host processes that is already running.
+    fork_server : a fork server for host processes that is already running.
     """
     require_device(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_notice)
@@ -61,7 +61,7 @@ def open_grid(
     if isinstance(engine, Auto):
         engine, why = choose_engine(experiment, engine)
         log.info("engine: %s", why)
-    with _open(experiment, engine, folder, ray, notice or ignore_notice, flower, zygote) as grid:
+    with _open(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
         if need is not None and need.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 
@@ -79,7 +79,7 @@ def _open(
     ray: RaySession | None,
     notice: Notice,
     flower: FlowerGrid | None,
-    zygote: ForkServer | None,
+    fork_server: ForkServer | None,
 ) -> Iterator[NodeGrid]:
     memory_folder = None
     if (experiment.memories or experiment.state_size) and experiment.scenario.memory.tier == "disk":
@@ -89,7 +89,7 @@ def _open(
     if isinstance(engine, Serial):
         opened = _open_serial(experiment, memory_folder)
     elif isinstance(engine, Processes):
-        opened = _open_processes(experiment, engine, memory_folder, zygote, notice)
+        opened = _open_processes(experiment, engine, memory_folder, fork_server, notice)
     elif isinstance(engine, Ray):
         opened = _open_ray(experiment, engine, memory_folder, folder, ray, notice)
     else:
@@ -113,7 +113,11 @@ def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator
 
 @contextmanager
 def _open_processes(
-    experiment: Experiment, engine: Processes, memory_folder: Path | None, zygote: ForkServer | None, notice: Notice
+    experiment: Experiment,
+    engine: Processes,
+    memory_folder: Path | None,
+    fork_server: ForkServer | None,
+    notice: Notice,
 ) -> Iterator[NodeGrid]:
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.processes.grid import ProcessGrid
@@ -126,7 +130,7 @@ def _open_processes(
         report_idle_gpus(placement, nodes, notice)
         hosts = placement.hosts
         plan = replace(plan, gpu_share=placement.share, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts)))
-    with nullcontext(zygote) if zygote is not None else ForkServer() as parent:
+    with nullcontext(fork_server) if fork_server is not None else ForkServer() as parent:
         grid = ProcessGrid(
             plan,
             experiment.data,

@@ -160,7 +160,7 @@ def execute(
     inputs: Sequence[HashedInput] | None = None,
     ray: RaySession | None = None,
     flower: Grid | None = None,
-    zygote: ForkServer | None = None,
+    fork_server: ForkServer | None = None,
     at: Callable[[str, int], None] = no_hook,
     callbacks: Callbacks | None = None,
 ) -> Run:
@@ -172,7 +172,7 @@ def execute(
     sinks : additional receivers of the run's events.
     data, inputs, ray : let many runs share the loaded data, the hashes of the input files, and an open Ray session.
     flower : the grid of the Flower app that contains this run.
-    zygote : a fork server for host processes that is already running.
+    fork_server : a fork server for host processes that is already running.
     at : is called before each phase of each round.
     callbacks : the user's callbacks.
 
@@ -182,7 +182,7 @@ def execute(
     Stopped : a signal interrupted the run. Its summary has been written.
     """
     with (
-        prestart_fork_server(scenario) if zygote is None else nullcontext(zygote) as parent,
+        prestart_fork_server(scenario) if fork_server is None else nullcontext(fork_server) as parent,
         open_new_run(
             scenario,
             out=out,
@@ -194,7 +194,7 @@ def execute(
             ray=ray,
             flower=flower,
             at=at,
-            zygote=parent,
+            fork_server=parent,
             callbacks=callbacks,
         ) as session,
     ):

@@ -120,7 +120,7 @@ class RunSession:
         fresh: bool = True,
         ray: RaySession | None = None,
         flower: Grid | None = None,
-        zygote: ForkServer | None = None,
+        fork_server: ForkServer | None = None,
         at: Callable[[str, int], None] = no_hook,
         until: int | None = None,
         hash: str | None = None,
@@ -139,7 +139,7 @@ class RunSession:
         self.fresh = fresh
         self.ray = ray
         self.flower = flower
-        self.zygote = zygote
+        self.fork_server = fork_server
         self.at = at
         self.until = until
         self.callbacks = callbacks or Callbacks()
@@ -222,7 +222,7 @@ class RunSession:
         """Train and return the status. After the last round, signals are deferred until `ending` exits."""
         with ExitStack() as stack:
             grid = stack.enter_context(
-                open_grid(self.experiment, self.folder.path, self.ray, self._emit_notice, self.flower, self.zygote)
+                open_grid(self.experiment, self.folder.path, self.ray, self._emit_notice, self.flower, self.fork_server)
             )
             requested, self.device = self.device, grid.device_name()
             if requested != "cpu":
@@ -252,7 +252,7 @@ class RunSession:
             )
             if isinstance(self.checkpoints, CheckpointURL) and isinstance(grid, HostedGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
-                grid.each(CHECK_ACCESS, {nodes[0]: (self.checkpoints.parent,) for nodes in grid.nodes_of})
+                grid.call_nodes(CHECK_ACCESS, {nodes[0]: (self.checkpoints.parent,) for nodes in grid.nodes_of})
             self._restore(loop, self.saved, discard_later=not self.fresh)
             self.place = grid.place()
             log.info("training: %s", self.place.get("training"))
@@ -334,7 +334,7 @@ class RunSession:
         if saved is not None or discard_later:  # The nodes of a new run are already empty.
             path = saved.place if saved else None
             path = path.absolute() if isinstance(path, Path) else path
-            loop.grid.each("restore", dict.fromkeys(range(loop.grid.num_nodes), (path, round)))
+            loop.grid.call_nodes("restore", dict.fromkeys(range(loop.grid.num_nodes), (path, round)))
         if discard_later:
             loop.cancel_evaluations()
             # Later rounds will be reported again. The rounds of a previous result are kept, because it may be restored.
@@ -351,7 +351,7 @@ class RunSession:
         def nodes(folder: Path | CheckpointURL) -> Digests:
             if isinstance(folder, CheckpointURL):
                 upload_run_files(folder, self.folder.path, self.experiment.inputs)
-            replies = grid.each("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
+            replies = grid.call_nodes("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
             return {
                 name: digest
                 for digests in replies.values()
