@@ -189,7 +189,8 @@ MOVED = {
     "fedsim.strategies.topology": "fedsim.graphs.topology",
     "fedsim.study.cluster.dealing": "fedsim.study.cluster.dispatch",
     "fedsim.study.cluster.parcels": "fedsim.study.cluster.file_transfer",
-    "fedsim.study.lanes.company": "fedsim.study.lanes.batched_runs",
+    "fedsim.study.forking.parent": "fedsim.study.worker_imports",
+    "fedsim.study.lanes.company": "fedsim.study.batched_runs",
     "fedsim.task.foreign": "fedsim.task.plugin",
 }
 """Old name -> current name. There are four kinds of entries:

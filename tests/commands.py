@@ -21,7 +21,7 @@ from traceback import print_exc
 from typing import Any
 
 PRELOADED = (
-    *("fedsim.cli", "fedsim.study.forking.parent", "fedsim.backends.flower.app_run", "flwr.serverapp.strategy"),
+    *("fedsim.cli", "fedsim.study.worker_imports", "fedsim.backends.flower.app_run", "flwr.serverapp.strategy"),
     *("pandas", "matplotlib.figure", "matplotlib.backends.backend_agg", "scipy.stats", "torch._dynamo"),
 )
 

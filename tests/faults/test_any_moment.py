@@ -29,8 +29,9 @@ from fedsim.engine.run.run import execute, open_new_run, resume
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
+from fedsim.study import batched_runs
 from fedsim.study.batch import SequentialRunner
-from fedsim.study.lanes import batched_runs, run_together
+from fedsim.study.lanes import run_together
 from fedsim.system.signals import Stopped, get_stop_signals
 
 pytestmark = pytest.mark.faults

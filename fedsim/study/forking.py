@@ -26,7 +26,7 @@ WORTH_S = 10.0
 """Worker processes also pay off from this many seconds of training, in studies with few but slow rounds."""
 MANY_SEEDS = 10
 """From this many seeds on, workers are started early: two strategies of fifty rounds then reach `WORTH` rounds."""
-PRELOAD = "fedsim.study.forking.parent"
+PRELOAD = "fedsim.study.worker_imports"
 """The module that imports what workers need."""
 
 _servers: dict[int, ForkServer] = {}

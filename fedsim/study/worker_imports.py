@@ -4,7 +4,7 @@ from fedsim.system.garbage_collection import long_lived_allocations
 
 with long_lived_allocations():
     import fedsim.engine.run.run
-    import fedsim.study.lanes.batched_runs
+    import fedsim.study.batched_runs
     import fedsim.study.workers  # noqa: F401
     from fedsim.scenario import Scenario
     from fedsim.scenario.types import map_keys_to_paths

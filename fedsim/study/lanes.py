@@ -119,7 +119,7 @@ def run_together(runs: Mapping[int, Suspendable[RunResult]], done: Done) -> None
     Raises Stopped after a signal, once all started runs have been saved.
     """
     # Imported here, because it loads torch, which a process that only dispatches runs does not need.
-    from fedsim.study.lanes.batched_runs import RunGroup
+    from fedsim.study.batched_runs import RunGroup
 
     queue = deque(runs.items())
     while queue:
