@@ -1,7 +1,7 @@
 """Old public names, kept so that programs written against an earlier release keep working.
 
-After moving or renaming something public, add one line to `MOVED`. Nothing else changes: an import hook applies the
-table, so the module that lost the name needs no code for it.
+After moving something public, add one line to `MOVED`. After renaming it within its module, add one line to `RENAMED`.
+An import hook applies both tables, so the module that lost the name needs no code for it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
-from functools import cache, wraps
+from functools import cache
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -19,16 +19,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from fedsim.member_aliases import accept_old_keyword, add_member_aliases
 from fedsim.renamed import RENAMED
 
 MOVED = {
     "fedsim.core.uplink:DOOR": "fedsim.compression.plugin:EXTENSION_POINT",
-    "fedsim.optimizers.server.adam:Adam.init(size)": "params",
-    "fedsim.optimizers.server.momentum:Momentum.init(size)": "params",
-    "fedsim.clients.kernels.base:LaneResult.__init__(velocity)": "kept",
-    "fedsim.clients.kernels.lane:LaneKernel.train(velocity)": "kept",
-    "fedsim.clients.kernels.quadratic:QuadraticKernel.train(velocity)": "kept",
-    "fedsim.clients.kernels.sequential:SequentialKernel.train(velocity)": "kept",
     "fedsim.analysis.cards.card": "fedsim.scenario.card",
     "fedsim.analysis.comparison:Comparison.write": "fedsim.analysis.comparison_files:write",
     "fedsim.analysis.comparison_tables": "fedsim.analysis.comparison",
@@ -41,7 +36,6 @@ MOVED = {
     "fedsim.clients.clipping": "fedsim.privacy.clipping",
     "fedsim.clients.foreign": "fedsim.clients.custom",
     "fedsim.clients.halves": "fedsim.clients.hooks",
-    "fedsim.clients.kernels.base:LaneResult.velocity": "fedsim.clients.kernels.base:LaneResult.kept",
     "fedsim.clients.kernels.trial": "fedsim.clients.kernels.module_check",
     "fedsim.clients.own_evaluation": "fedsim.clients.client_evaluation",
     "fedsim.core.client_half": "fedsim.core.client_hooks",
@@ -193,13 +187,12 @@ MOVED = {
     "fedsim.study.lanes.company": "fedsim.study.batched_runs",
     "fedsim.task.foreign": "fedsim.task.plugin",
 }
-"""Old name -> current name. There are four kinds of entries:
+"""Old name -> current name. There are three kinds of entries:
 
 - `"old.module": "new.module"`. An entry for a package covers its modules, unless they have their own entries.
 - `"module:Old": "module:New"`, for a class, function or constant. If the module on the left has an `__all__`, the old
   name is added to it.
-- `"module:Class.old": "module:Class.new"`, for a method or attribute. The right side may also be `"module:function"`.
-- `"module:Class.method(old)": "new"`, for a keyword argument.
+- `"module:Class.old": "module:function"`, for a method that is a function now.
 
 The module on the left may be given by its old or its current name.
 """
@@ -254,16 +247,13 @@ def resolve(reference: str) -> Any:
     return getattr(import_module(module), name)
 
 
-class _OldMember:
-    """An old method or attribute of a class. It is looked up on each use, so that subclasses can override it."""
+class _MovedMethod:
+    """A method or property that is now a function in another module. It is imported on first use."""
 
     def __init__(self, target: str) -> None:
         self._target = target
 
     def __get__(self, instance: object, owner: type) -> Any:
-        _, dot, member = self._target.partition(":")[2].partition(".")
-        if dot:
-            return getattr(owner if instance is None else instance, member)
         return resolve(self._target).__get__(instance, owner)
 
 
@@ -276,21 +266,24 @@ def _old_names() -> dict[str, dict[str, str]]:
         found.setdefault(current_name(module), {})[name] = new
     for module, names in RENAMED.items():
         for old, new in names.items():
-            owner, dot, _ = old.rpartition(".")
-            found.setdefault(module, {})[old] = f"{module}:{owner}{dot}{new}"
+            found.setdefault(module, {})[old] = new if "." in old or "(" in old else f"{module}:{new}"
     return found
 
 
 def _add_old_names(module: ModuleType) -> None:
     """Make a module's old names available after it is loaded. They are resolved on first use, which avoids imports."""
     space, lazy = vars(module), {}
+    members: dict[type, dict[str, str]] = {}
     for name, target in _old_names()[module.__name__].items():
         owner, dot, member = name.partition(".")
-        if member.endswith(")"):
-            method, _, keyword = member.removesuffix(")").partition("(")
-            setattr(space[owner], method, _with_old_keyword(getattr(space[owner], method), keyword, target))
+        if name.endswith(")"):
+            function, _, keyword = (member or owner).removesuffix(")").partition("(")
+            holder = space[owner] if dot else module
+            setattr(holder, function, accept_old_keyword(getattr(holder, function), keyword, target))
+        elif dot and ":" in target:
+            setattr(space[owner], member, _MovedMethod(target))
         elif dot:
-            setattr(space[owner], member, _OldMember(target))
+            members.setdefault(space[owner], {})[member] = target
         elif ":" not in target:
             space.setdefault("__path__", [])  # A package that became a module must still be a parent for imports.
             if name in space and not isinstance(space[name], ModuleType):
@@ -300,6 +293,8 @@ def _add_old_names(module: ModuleType) -> None:
             _make_callable(space[name], target)
         else:
             lazy[name] = target
+    for cls, new_names in members.items():
+        add_member_aliases(cls, new_names)
     if not lazy:
         return
     fallback: Callable[[str], Any] | None = space.get("__getattr__")
@@ -314,17 +309,6 @@ def _add_old_names(module: ModuleType) -> None:
     space["__getattr__"] = look_up
     if "__all__" in space:
         space["__all__"] = [*dict.fromkeys([*space["__all__"], *lazy])]
-
-
-def _with_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:
-    """Return a function that also accepts the old name of a keyword argument."""
-
-    @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        renamed = {new: kwargs.pop(old)} if old in kwargs else {}
-        return function(*args, **kwargs, **renamed)
-
-    return call
 
 
 def _make_callable(package: ModuleType, target: str) -> None:

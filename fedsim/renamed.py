@@ -1,7 +1,10 @@
 """Names of releases 0.1 and 0.2 that were changed within their module. `fedsim.compat` keeps the old names working.
 
-Each module maps an old name to its current name. For a method, the key is the current name of the class, followed by
-the old name of the method.
+Each module maps old names to current names. A key has one of these forms, in which only `old` is an old name:
+
+- `old`, for a class, function or constant;
+- `Class.old`, for a method or attribute, which subclasses may still override under the old name;
+- `function(old)` or `Class.method(old)`, for a keyword argument.
 """
 
 RENAMED = {
@@ -242,6 +245,7 @@ RENAMED = {
         "ClientHooks.made": "call_remember_hooks",
         "ClientHooks.known": "get_server_copy",
     },
+    "fedsim.clients.kernels.base": {"LaneResult.__init__(velocity)": "kept", "LaneResult.velocity": "kept"},
     "fedsim.clients.kernels.choice": {
         "plan": "choose_kernel",
         "convolves": "has_convolutions",
@@ -259,8 +263,10 @@ RENAMED = {
         "alone": "iterate_client_batches",
         "ReusableMatrix.rows": "get_rows",
     },
-    "fedsim.clients.kernels.lane": {"LaneKernel.go": "train_on_batches"},
+    "fedsim.clients.kernels.lane": {"LaneKernel.go": "train_on_batches", "LaneKernel.train(velocity)": "kept"},
     "fedsim.clients.kernels.module_check": {"Found": "ModuleCheckResult", "look": "check_module"},
+    "fedsim.clients.kernels.quadratic": {"QuadraticKernel.train(velocity)": "kept"},
+    "fedsim.clients.kernels.sequential": {"SequentialKernel.train(velocity)": "kept"},
     "fedsim.clients.kernels.stack": {"vector": "detect_simd_width", "left_over": "find_simd_remainder"},
     "fedsim.clients.kernels.stacked": {
         "Stacked": "StackedParameters",
@@ -592,6 +598,8 @@ RENAMED = {
         "AdaptiveRates.follow": "compute_factors",
         "in_rows": "flatten_to_rows",
     },
+    "fedsim.optimizers.server.adam": {"Adam.init(size)": "params"},
+    "fedsim.optimizers.server.momentum": {"Momentum.init(size)": "params"},
     "fedsim.optimizers.server.plugin": {"config": "build_config_class"},
     "fedsim.participation.clock": {
         "Clock": "VirtualClock",

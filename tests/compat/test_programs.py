@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import os
+import pkgutil
+import re
 import shutil
 import subprocess
 import sys
@@ -17,7 +20,9 @@ import pytest
 import fedsim
 from fedsim import compat
 from fedsim.core import Cohort, Population, Reply
+from fedsim.member_aliases import MethodAlias
 from fedsim.metrics import Metric
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.renamed import RENAMED
 from fedsim.scenario import from_dict
 from tests.compat.freeze import RELEASES
@@ -47,13 +52,39 @@ def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
         return getattr(found, member) if member else found
 
     for old, new in compat.MOVED.items():
-        # `partitions` is now a package that can be called, and keywords have a test of their own.
-        if old != "fedsim.data:partitions" and not old.endswith(")"):
+        if old != "fedsim.data:partitions":  # This is now a package that can be called.
             assert find(old) is find(new), old
     for module, names in RENAMED.items():
         for old, new in names.items():
             owner, dot, _ = old.rpartition(".")
-            assert find(f"{module}:{old}") == find(f"{module}:{owner}{dot}{new}"), (module, old)
+            if old.endswith(")"):
+                assert new in inspect.signature(find(f"{module}:{old.partition('(')[0]}")).parameters, (module, old)
+            elif dot and not hasattr(find(f"{module}:{owner}"), new):
+                sources = (inspect.getsource(cls) for cls in find(f"{module}:{owner}").__mro__[:-1])
+                assert any(re.search(rf"self\.{new}\b|^    {new}: ", text, re.M) for text in sources), (module, old)
+            else:
+                assert find(f"{module}:{old}") == find(f"{module}:{owner}{dot}{new}"), (module, old)
+
+
+def test_no_built_in_class_uses_the_old_name_of_a_member() -> None:
+    """Such a member would silently override the renamed one."""
+    for module in pkgutil.walk_packages(fedsim.__path__, "fedsim."):
+        if not module.name.endswith("__main__"):
+            import_module(module.name)
+
+    def list_built_in_classes(cls: type) -> list[type]:
+        below = [found for subclass in cls.__subclasses__() for found in list_built_in_classes(subclass)]
+        return [cls, *below] if cls.__module__.startswith("fedsim.") and not issubclass(cls, PluginConfig) else []
+
+    clashes = [
+        f"{cls.__module__}:{cls.__name__}.{member}"
+        for module, names in RENAMED.items()
+        for owner, dot, member in (old.partition(".") for old in names if not old.endswith(")"))
+        if dot
+        for cls in list_built_in_classes(resolve(f"{module}:{owner}"))
+        if not isinstance(inspect.getattr_static(cls, member), MethodAlias) or member in inspect.get_annotations(cls)
+    ]
+    assert clashes == []
 
 
 @pytest.mark.parametrize("path", [OLD_IMPORTS, ROOT], ids=["installed", "checkout"])

@@ -1,0 +1,92 @@
+"""Keep the old names of methods, attributes and keyword arguments working, also in users' subclasses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import wraps
+from inspect import isroutine
+from typing import Any
+
+_NO_VALUE: Any = object()
+
+
+class MethodAlias:
+    """A second name for the method or property that one class defines as `name`.
+
+    The alias holds that definition instead of looking `name` up on the instance. A call through `super()` would
+    otherwise find the caller's own override again.
+    """
+
+    def __init__(self, name: str, value: Any) -> None:
+        self.name, self.value = name, value
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if self.name in getattr(instance, "__dict__", ()):
+            return vars(instance)[self.name]
+        if self.value is _NO_VALUE:
+            return getattr(owner if instance is None else instance, self.name)
+        bind = getattr(type(self.value), "__get__", None)
+        return self.value if bind is None else bind(self.value, instance, owner)
+
+
+class AttributeAlias(MethodAlias):
+    """A second name for a class attribute, an instance attribute or a dataclass field, which can also be assigned."""
+
+    def __set__(self, instance: object, value: Any) -> None:
+        object.__setattr__(instance, self.name, value)
+
+
+def add_member_aliases(base: type[Any], new_names: Mapping[str, str]) -> None:
+    """Make the old and the new name of each renamed member equivalent, in a class and in all its subclasses.
+
+    A subclass may override a member under either name, and callers may use either name.
+
+    >>> class Model:
+    ...     def count_outputs(self):
+    ...         return 1
+    >>> add_member_aliases(Model, {"outputs": "count_outputs"})
+    >>> class OldModel(Model):
+    ...     def outputs(self):
+    ...         return super().outputs() + 1
+    >>> OldModel().count_outputs()
+    2
+    """
+
+    def add_to(cls: type[Any]) -> None:
+        for old, new in new_names.items():
+            _add_missing_name(cls, old, new)
+        for subclass in cls.__subclasses__():
+            add_to(subclass)
+
+    def init_subclass(cls: type[Any], /, **options: Any) -> None:
+        super(base, cls).__init_subclass__(**options)
+        add_to(cls)
+
+    type.__setattr__(base, "__init_subclass__", classmethod(init_subclass))
+    add_to(base)
+
+
+def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
+    """Give `cls` both names of a member if the definition that it uses, its own or a mixin's, has only one."""
+    members = next((vars(owner) for owner in cls.__mro__ if old in vars(owner) or new in vars(owner)), {})
+    if old in members and new in members:
+        return
+    defined, missing = (old, new) if old in members else (new, old)
+    value = members.get(defined, _NO_VALUE)
+    is_method = isinstance(value, property) or isroutine(value)
+    type.__setattr__(cls, missing, (MethodAlias if is_method else AttributeAlias)(defined, value))
+
+
+def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:
+    """Return a function that also accepts the old name of a keyword argument.
+
+    The old name takes precedence, because `dataclasses.replace` passes it together with the field's current value.
+    """
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if old in kwargs:
+            kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    return call
