@@ -19,9 +19,11 @@ from fedsim.analysis.cards.files import read_result, write
 from fedsim.analysis.cards.result import CardResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.core import Problem, ScenarioError
+from fedsim.metrics.registry import HEADLINES
 from fedsim.scenario import Scenario, Variant, load, override, quick_form
-from fedsim.scenario.card import Card
+from fedsim.scenario.card import Card, Published
 from fedsim.scenario.check import INVALID, ValidationContext, read
+from fedsim.scenario.claim import Claim
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.raw import Overrides, read_scenario
 from fedsim.scenario.tree import MappingNode, SourceLocation, find_nearest_node, find_node, to_plain_value
@@ -58,7 +60,7 @@ def read_card(word: str, overrides: Overrides = (), *, quick: bool = False) -> S
 
     Raises
     ------
-    ScenarioError : the card is invalid, or a claim refers to an entry that the comparison lacks.
+    ScenarioError : the card is invalid, or a claim names an unknown strategy or a round that is not evaluated.
     """
     path = find_card(word)
     try:
@@ -80,7 +82,8 @@ def _read(path: Path, overrides: Overrides, quick: bool) -> Scenario:
         text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
     small = override(quick_form(whole), overrides) if overrides else quick_form(whole)
-    problems = dict.fromkeys([*_check_labels(whole), *_check_labels(small)])
+    is_shortened = any(_format_override(option).partition("=")[0].strip() == "rounds" for option in overrides)
+    problems = dict.fromkeys([*_check_claims(whole, is_shortened), *_check_claims(small, is_shortened=True)])
     if problems:
         raise ScenarioError(list(problems))
     return small if quick else whole
@@ -97,19 +100,45 @@ def read_about(path: Path) -> tuple[Card | None, str]:
     return (found if isinstance(found, Card) else None), str(to_plain_value(data)) if data is not None else ""
 
 
-def _check_labels(scenario: Scenario) -> Iterator[Problem]:
-    """Yield a problem for each label in the card that matches no entry of its comparison."""
-    card, lines = _get_card(scenario), get_compared_entries(scenario)
-    named: list[tuple[tuple[str, ...], Any]] = [(("baseline",), card.baseline)]
+def _check_claims(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
+    """Yield a problem for each strategy label or round in a paper's claims that the comparison will not produce.
+
+    A run that `--quick` or `--set rounds=...` has shortened may end before a claim's round. That claim is undecided.
+    """
+    card, entries = _get_card(scenario), get_compared_entries(scenario)
+
+    def locate(key: str, message: str) -> Problem:
+        assert scenario.origin is not None, "a card is read from a file"
+        location = find_nearest_node(scenario.origin.tree, tuple(key.split("."))).place
+        return Problem(location.file, location.line, location.column, key, message)
+
+    references: list[tuple[str, str, object, Claim | Published | None]] = [("card", "baseline", card.baseline, None)]
     for k, claim in enumerate(card.claims):
-        named += [(("claims", str(k), key), getattr(claim, key)) for key in ("of", claim.side)]
-    named += [(("published", str(k), "of"), one.of) for k, one in enumerate(card.published)]
-    for path, label in named:
-        if isinstance(label, str) and label not in lines:
-            assert scenario.origin is not None, "a card is read from a file"
-            place = find_nearest_node(scenario.origin.tree, ("card", *path)).place
-            text = f"{label!r} is not in this comparison{did_you_mean(label, lines)}; choose from {', '.join(lines)}"
-            yield Problem(place.file, place.line, place.column, ".".join(("card", *path)), text)
+        references += [(f"card.claims.{k}", key, getattr(claim, key), claim) for key in ("of", claim.side)]
+    references += [(f"card.published.{k}", "of", number.of, number) for k, number in enumerate(card.published)]
+    for section, key, label, claimed in references:
+        if not isinstance(label, str):
+            continue
+        if label not in entries:
+            choices = f"{did_you_mean(label, entries)}; choose from {', '.join(entries)}"
+            yield locate(f"{section}.{key}", f"{label!r} is not in this comparison{choices}")
+        elif claimed is not None and isinstance(at := claimed.at, int):
+            entry = entries[label]
+            run = entry.scenario if isinstance(entry, Variant) else scenario
+            if at > run.rounds and not is_shortened:
+                remedy = "choose an earlier round, or increase `rounds`"
+                yield locate(f"{section}.at", f"{label} ends after {run.rounds} rounds, before round {at}; {remedy}")
+            elif at < run.rounds and not _is_measured_in_round(run, claimed.metric, at):
+                remedy = f"choose a multiple of evaluate.every, which is {run.evaluate.every}, or change that key"
+                yield locate(f"{section}.at", f"{claimed.metric} is not evaluated in round {at}; {remedy}")
+
+
+def _is_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
+    """Return False if `metric` comes from evaluating the model and the scenario does not evaluate in `round`."""
+    is_per_client = metric.startswith(("client_", "personal_", "last_seen_")) and "client_updates" not in metric
+    needs_evaluation = metric in HEADLINES or metric.startswith("test_") or is_per_client
+    extra_rounds = dict(scenario.stop.worse_than or ()) if scenario.stop is not None else {}
+    return not needs_evaluation or round % scenario.evaluate.every == 0 or round in extra_rounds
 
 
 def _get_card(scenario: Scenario) -> Card:

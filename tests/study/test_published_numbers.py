@@ -36,7 +36,7 @@ card:
     - {says: round 2, metric: distance, of: slow, at: 2, within: 0.25, by: 0.001}
     - {says: the end, metric: distance, of: slow, within: 0.25, by: 0.001}
     - {says: the best, metric: distance, of: unstable, at: best, within: 1.5, by: 0.001}
-    - {says: never evaluated, metric: distance, of: slow, at: 9, below: 1}
+    - {says: the last round, metric: distance, of: slow, at: 4, below: 1}
     - {says: soon, metric: rounds_to_target, of: slow, below: 4}
     - {says: sooner, metric: rounds_to_target, of: slow, below: 2}
     - {says: never, metric: rounds_to_target, of: unstable, below: 3}
@@ -50,7 +50,7 @@ def test_claims_use_the_value_that_they_name(tmp_path):
     (tmp_path / "card.yaml").write_text(CARD)
     result = reproduce(str(tmp_path / "card.yaml"), out=tmp_path / "out", parallel=1)
     verdicts = [one.verdict for one in result.claim_results]
-    assert verdicts == ["holds", "fails", "holds", "undecided", "holds", "fails", "fails", "holds"]
+    assert verdicts == ["holds", "fails", "holds", "holds", "holds", "fails", "fails", "holds"]
     at_round, rounds = result.published.rows
     assert (at_round[1], float(at_round[3].split()[0])) == ("distance in round 2", 0.25)
     assert rounds[2:4] == ("3", "3, 3")
@@ -76,6 +76,10 @@ def test_a_lower_bound_on_the_rounds_cannot_show_that_fewer_are_enough(side, rea
     [
         ("of: slow, below: 4", "of: slow, at: 2, below: 4", "card.claims.4.at"),
         ("at: best", "at: 0", "card.claims.2.at"),
+        ("at: 4,", "at: 9,", "card.claims.3.at"),
+        ("{every: 1}", "{every: 2}", "card.claims.7.at"),
+        ("{every: 1}", "{every: 3}", "card.published.0.at"),
+        ("client.lr: 2.5}", "client.lr: 2.5, evaluate.every: 2}", "card.claims.7.at"),
         ("distance, of: unstable, at: best", "cohort_size, of: unstable, at: best", "card.claims.2.at"),
         ("  target: {metric: distance, value: 0.2}\n", "", "card.published.1.metric"),
     ],
@@ -86,6 +90,12 @@ def test_a_value_that_does_not_exist_is_rejected(tmp_path, old, new, key):
     with pytest.raises(ScenarioError) as raised:
         read_card(str(tmp_path / "card.yaml"))
     assert key in [problem.key for problem in raised.value.problems]
+
+
+@pytest.mark.parametrize("options", [{"quick": True}, {"overrides": ["rounds=2"]}])
+def test_shortened_card_may_end_before_the_round_of_a_claim(tmp_path, options):
+    (tmp_path / "card.yaml").write_text(CARD)
+    assert read_card(str(tmp_path / "card.yaml"), **options).rounds == 2
 
 
 def test_lenet_without_padding_has_the_size_of_niid_bench():
