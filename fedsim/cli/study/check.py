@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+from functools import partial
+from textwrap import fill
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -18,7 +21,7 @@ def check(
             help="fedstale:beta=0.3, ./rule.py:Fading:fade=0.05, ./process.py:Mine, ./work.py:Local, topk:k=0.1, ...",
         ),
     ],
-    as_json: Annotated[bool, typer.Option("--json", help="Print the table as JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
 ) -> None:
     """Run the conformance checks on a strategy or another plugin. The exit code is 1 if a check fails.
 
@@ -40,26 +43,14 @@ def check(
 
 
 def _print_results(found: CheckReport) -> None:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    from fedsim.system.terminal import escape_control_characters
-
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console.width = 300  # Do not cut lines when the output is piped.
-    table = Table(
-        title=Text(escape_control_characters(f"{found.what}: {found.kind}")),
-        title_justify="left",
-        box=None,
-        pad_edge=False,
-    )
-    for name in ("check", "property", "outcome", "observed"):
-        table.add_column(name, no_wrap=name in ("check", "outcome"))
+    """Print each check's outcome, the tested property and the observation, wrapped to the terminal's width."""
+    column = max(len(row.outcome) for row in found.rows) + 2
+    indent, width = " " * column, max(shutil.get_terminal_size().columns, 2 * column)
+    wrap = partial(fill, width=width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    typer.echo(f"{found.what}: {found.kind}\n")
     for row in found.rows:
-        table.add_row(*(Text(escape_control_characters(part)) for part in (row.law, row.says, row.outcome, row.seen)))
-    console.print(table)
-    held, failed = sum(row.outcome == "holds" for row in found.rows), len(found.failed)
-    rest = len(found.rows) - held - failed
-    console.print(f"\n{held} hold, {failed} fail, {rest} do not apply", markup=False)
+        typer.echo(wrap(f"{row.law}: {row.says}", initial_indent=row.outcome.ljust(column)))
+        if row.seen:
+            typer.echo(wrap(f"observed: {row.seen}", initial_indent=indent))
+    passed, failed = sum(row.outcome == "holds" for row in found.rows), len(found.failed)
+    typer.echo(f"\n{passed} hold, {failed} fail, {len(found.rows) - passed - failed} do not apply")

@@ -1,0 +1,20 @@
+"""`fedsim check` prints its results within the width of the terminal."""
+
+import pytest
+
+from fedsim.cli import main
+from fedsim.study.checking import CheckOutcome, CheckReport
+
+
+@pytest.mark.parametrize("width", [60, 80])
+def test_output_fits_the_terminal_and_is_complete(monkeypatch, capsys, width):
+    rows = (
+        CheckOutcome("linear", "tested " * 30, "fails", "seen " * 50),
+        CheckOutcome("exact", "", "does not apply", ""),
+    )
+    monkeypatch.setattr("fedsim.study.checking.check", lambda name: CheckReport(name, "rule", rows))
+    monkeypatch.setenv("COLUMNS", str(width))
+    assert main(["check", "fedavg"]) == 1
+    output = capsys.readouterr().out
+    assert max(map(len, output.splitlines())) <= width
+    assert (output.count("tested"), output.count("seen")) == (30, 50)
