@@ -225,7 +225,7 @@ class Comparison:
         return list((self._read_completed(metric, label) or self._series.get((metric, label), {})).values())
 
     def _read_completed(self, metric: str, label: str) -> dict[int, Measured]:
-        failed = {e.seed for e in self.failed if e.label == label}
+        failed = {entry.seed for entry in self.failed if entry.label == label}
         return {seed: one for seed, one in self._series.get((metric, label), {}).items() if seed not in failed}
 
     @cached_property
@@ -264,20 +264,16 @@ class Comparison:
 
     def values(self, measure: Measure, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
-        good = {e.seed for e in self.entries if e.label == label and not e.outcome.exit_code}
-        series = self._series.get((measure.metric, label), {})
-        return [self._reduce_series(measure, *series[s]) if s in good and s in series else nan for s in self.seeds]
+        series = self._read_completed(measure.metric, label)
+        return [self._reduce_series(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
 
     def values_at(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
 
         The value is NaN for a run that failed or was not evaluated in that round.
         """
-        completed = {e.seed for e in self.entries if e.label == label and not e.outcome.exit_code}
-        series = self._series.get((metric, label), {})
         found = dict.fromkeys(self.seeds, nan)
-        for seed in completed & series.keys():
-            rounds, values = series[seed]
+        for seed, (rounds, values) in self._read_completed(metric, label).items():
             kept = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
             if len(kept):
                 found[seed] = float(kept.max() if at == "best" and higher_is_better(metric) else kept.min())
@@ -436,12 +432,9 @@ class Comparison:
         ]
 
     def _build_client_panels(self) -> list[Panel]:
-        ended = {
-            label: [e for e in self.entries if e.label == label and not e.outcome.exit_code] for label in self.labels
-        }
-        return build_client_panels(
-            {label: read_final_scores([e.outcome for e in runs]) for label, runs in ended.items()}
-        )
+        completed = [entry for entry in self.entries if not entry.outcome.exit_code]
+        runs = {label: [entry.outcome for entry in completed if entry.label == label] for label in self.labels}
+        return build_client_panels({label: read_final_scores(results) for label, results in runs.items()})
 
     def plot(self) -> Figure:
         """Return a matplotlib figure with the curves, their confidence bands, and the paired differences."""

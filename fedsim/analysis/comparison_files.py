@@ -27,18 +27,13 @@ def write(found: Comparison) -> None:
         atomic_write(found.folder / TUNING, escape_text_cells(found.tuning.frame).to_csv(index=False).encode())
     content = json.dumps(to_json_types(found.as_json()), indent=2, allow_nan=False)
     atomic_write(found.folder / RESULT, f"{content}\n".encode())
-    atomic_write(found.folder / PICTURE, draw(escape_control_characters(found.name), found.panels))
+    title = escape_control_characters(found.name)
+    atomic_write(found.folder / PICTURE, draw(title, found.panels))
     about = build_remarks_table(found)
     sections = map(PageSection.from_table, [*build_tables(found), *([] if about is None else [about])])
     atomic_write(found.folder / PAGE, page(found.name, found.panels, [*sections]).encode())
-    for name, text in (
-        (paper_table.TEX, paper_table.as_tex(found)),
-        (paper_table.MARKDOWN, paper_table.as_markdown(found)),
-        (paper_table.CSV, paper_table.as_csv(found)),
-    ):
-        atomic_write(found.folder / name, text.encode())
+    atomic_write(found.folder / paper_table.TEX, paper_table.as_tex(found).encode())
+    atomic_write(found.folder / paper_table.MARKDOWN, paper_table.as_markdown(found).encode())
+    atomic_write(found.folder / paper_table.CSV, paper_table.as_csv(found).encode())
     if found.panels:
-        atomic_write(
-            found.folder / FIGURE,
-            paper_figure.render_vector_figure(escape_control_characters(found.name), found.panels, "pdf"),
-        )
+        atomic_write(found.folder / FIGURE, paper_figure.render_vector_figure(title, found.panels, "pdf"))

@@ -6,7 +6,6 @@ pattern. matplotlib is imported on first use. No window is opened and pyplot's g
 
 from __future__ import annotations
 
-import io
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
@@ -16,6 +15,7 @@ import numpy as np
 
 from fedsim.analysis.bands import ConfidenceBand
 from fedsim.analysis.paired import PairedDifference
+from fedsim.analysis.pictures.canvas import create_figure, render_png
 from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
 from fedsim.system.plot_style import SOFT, STYLE, set_plain_log_ticks
 
@@ -75,16 +75,11 @@ def list_curve_labels(panels: Sequence[Panel | ForestPlot]) -> list[str]:
 def draw(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
     """Return the figure as a PNG."""
     from matplotlib import rc_context
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
 
-    figure = Figure()
-    FigureCanvasAgg(figure)
+    figure = create_figure(1, 1)
     draw_panel_grid(figure, title, panels)
-    file = io.BytesIO()
     with rc_context(STYLE):
-        figure.savefig(file, format="png", dpi=130, metadata={"Title": title})
-    return file.getvalue()
+        return render_png(figure, {"Title": title})
 
 
 def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestPlot]) -> None:

@@ -137,9 +137,8 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
 
     by_store: dict[str, dict[str, Path]] = {}
     for one in runs:
-        by_store.setdefault(find_complete_store(one.folder, one.summary) or "", {})[str(one.summary["run"])] = (
-            one.folder
-        )
+        address = find_complete_store(one.folder, one.summary) or ""
+        by_store.setdefault(address, {})[str(one.summary["run"])] = one.folder
     frames = []
     for store, folders in by_store.items():
         there: list[str] = []
@@ -313,9 +312,6 @@ def _read_frame(store: Store, runs: Sequence[str] | None, metrics: Sequence[str]
     ids = None if runs is None else [row.run for row in chosen(rows, runs)]
     values = store.values(ids, metrics)
     frame = pd.DataFrame(values, columns=["run", "round", "metric", "value"])
-    known = {row.run: row for row in rows}
-    place = frame["run"].map
-    frame["name"] = place({run: row.name for run, row in known.items()})
-    frame["strategy"] = place({run: row.strategy for run, row in known.items()})
-    frame["seed"] = place({run: row.seed for run, row in known.items()})
+    for column in ("name", "strategy", "seed"):
+        frame[column] = frame["run"].map({row.run: getattr(row, column) for row in rows})
     return frame.astype({"round": "int64", "value": "float64"})[list(COLUMNS)]

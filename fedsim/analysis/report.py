@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import io
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -271,11 +272,8 @@ class Report:
     @cached_property
     def versions(self) -> TextTable:
         """A table of the software versions, with the number of runs that used each version."""
-        found: dict[tuple[str, str], int] = {}
-        for row in self.rows:
-            for item in row.versions.items():
-                found[item] = found.get(item, 0) + 1
-        return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in found.items()))
+        counts = Counter(item for row in self.rows for item in row.versions.items())
+        return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
     def draw_participation(self, width: float = NARROW) -> bytes | None:
         """Return a PNG of the participation in each group's first seed. Identical schedules are drawn once."""

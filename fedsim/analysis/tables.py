@@ -54,6 +54,15 @@ def format_axis_value(value: Any) -> str:
     return text if len(text) <= 40 else f"{text[:37]}..."
 
 
+def format_settings(values: Mapping[str, Any]) -> str:
+    """Format scenario keys and their values as one line of text.
+
+    >>> format_settings({"client.lr": 0.1, "seed": 2})
+    'client.lr=0.1, seed=2'
+    """
+    return ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
+
+
 def describe_final_values(last: int, averaged: int) -> str:
     """Return the caption that says how final values were computed: from the last round, or as a mean.
 

@@ -13,7 +13,13 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.paired import t_interval
-from fedsim.analysis.tables import TextTable, describe_final_values, format_axis_value, format_with_interval
+from fedsim.analysis.tables import (
+    TextTable,
+    describe_final_values,
+    format_axis_value,
+    format_settings,
+    format_with_interval,
+)
 from fedsim.metrics.registry import describe_direction, get_display_name, higher_is_better
 
 if TYPE_CHECKING:
@@ -33,7 +39,7 @@ class TuningResult:
     @property
     def settings_text(self) -> str:
         """The values as text: `client.lr=0.1, strategy.beta=0.5`."""
-        return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
+        return format_settings(self.values)
 
 
 @dataclass(frozen=True)

@@ -1,11 +1,15 @@
-"""Options that several commands share."""
+"""Options and output helpers that several `fedsim` commands share."""
 
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 
 class Device(StrEnum):
@@ -17,6 +21,41 @@ class Device(StrEnum):
 
 
 DeviceOption = Annotated[Device | None, typer.Option(help="The training device; auto uses a GPU if one is available.")]
+ScenarioArgument = Annotated[Path, typer.Argument(help="The scenario file.")]
+SetOption = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Override a scenario key, as in client.lr=0.1. May be repeated."),
+]
+RoundsOption = Annotated[int | None, typer.Option(min=1, help="The number of rounds. Default: the scenario's.")]
+OverwriteRunOption = Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")]
+
+# Options of the commands that execute many runs.
+SeedsOption = Annotated[
+    str, typer.Option(metavar="N|LIST", help="A number of seeds, starting at the scenario's seed, or a list: 1,4,7.")
+]
+ParallelOption = Annotated[
+    int | None, typer.Option(min=1, metavar="K", help="The number of worker processes. Default: one per core.")
+]
+LanesOption = Annotated[
+    bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
+]
+OverwriteStudyOption = Annotated[
+    bool, typer.Option("--overwrite", help="Train all runs again instead of reusing the finished runs in --out.")
+]
+
+# Options of the commands that read the results database.
+RunsArgument = Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")]
+StoreOption = Annotated[
+    str | None, typer.Option(help="The results database. Default: that of the first run folder, or runs/fedsim.db.")
+]
+
+
+def create_console() -> Console:
+    """Return a Rich console for printing tables. It does not cut or wrap lines if the output goes to a file or pipe."""
+    from rich.console import Console
+
+    console = Console(highlight=False)
+    return console if console.is_terminal else Console(highlight=False, width=10_000)
 
 
 def collect_overrides(settings: list[str] | None, device: Device | None) -> list[str]:

@@ -132,11 +132,6 @@ class RunJob:
     cluster: str | None = None
     bound_for: Path | None = None
 
-    @classmethod
-    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, anew: bool) -> RunJob:
-        """Return the job that executes a planned run in `folder`."""
-        return cls(planned.scenario, folder, planned.inputs, anew, planned.cluster)
-
 
 Numbered = dict[int, RunJob]
 """Jobs keyed by their index in the study."""
@@ -232,6 +227,23 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     if status in GOOD and whole and same and used_same_objects(summary.get("run"), planned.scenario):
         return RunResult(folder, str(status), summary, recognised=True)
     return None
+
+
+def split_finished_runs(
+    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
+) -> tuple[dict[int, RunResult], Numbered]:
+    """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
+
+    Returns the results of the former and the jobs for the latter, both by index in `plan`. With `overwrite`, no run
+    counts as finished.
+    """
+    finished, jobs = {}, {}
+    for index, (folder, planned) in enumerate(zip(run_folders(parent, plan), plan, strict=True)):
+        if not overwrite and (result := find_finished_run(folder, planned)) is not None:
+            finished[index] = result
+        else:
+            jobs[index] = RunJob(planned.scenario, folder, planned.inputs, overwrite, planned.cluster)
+    return finished, jobs
 
 
 def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: PlannedRun) -> None:

@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any
 
 import numpy as np
@@ -138,7 +138,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     if not isinstance(rule, Rule):
         what = "has no server model" if rule.rule is None else "has several server models"
         raise ScenarioError(f"{name}: {what}; only strategies with exactly one server model can be checked")
-    return "rule", rule, (*LAWS, *CLAIMED, bind_check(check_resume, scenario))
+    return "rule", rule, (*LAWS, *CLAIMED, update_wrapper(partial(check_resume, scenario), check_resume))
 
 
 def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
@@ -271,16 +271,6 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
         execute(scenario, out=run)
         found = verify(run)
     return Verdict("engine", not found.differences, " ".join(str(found).split()))
-
-
-def bind_check(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Law:
-    """Bind a check to a scenario, keeping its docstring."""
-
-    def bound(rule: Any) -> Verdict:
-        return law(scenario, rule)
-
-    bound.__doc__ = law.__doc__
-    return bound
 
 
 def describe_check(law: Law) -> tuple[str, str]:

@@ -17,18 +17,17 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import HashedInput
 from fedsim.core.config.spelling import respell
 from fedsim.metrics.registry import check_rankable, check_target_range
+from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
 from fedsim.scenario.messages import did_you_mean
 from fedsim.study.batch import (
     PlannedRun,
-    RunJob,
     SequentialRunner,
     estimate_max_hosts,
     explain_reruns,
-    find_finished_run,
     hash_scenario_sections,
     lock_study_folder,
-    run_folders,
+    split_finished_runs,
 )
 from fedsim.study.search.goals import require_metric
 from fedsim.study.search.tuning import Asked, build_tuning_grid, run_grid
@@ -114,10 +113,7 @@ def compare(
             rules = {label: one.strategy for label, one in ready.items()}
             plan = _plan_runs(ready, held, numbers)
         runs = [one for _, one in plan]
-        folders = run_folders(folder, runs)
-        known = [None if overwrite else find_finished_run(path, one) for path, one in zip(folders, runs, strict=True)]
-        left = [place for place, before in enumerate(known) if before is None]
-        jobs = {place: RunJob.from_planned_run(runs[place], folders[place], anew=overwrite) for place in left}
+        finished, jobs = split_finished_runs(folder, runs, overwrite=overwrite)
         if jobs and not build_in_worker(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
             _build_all(batch, numbers[0], ready, held)
         why = explain_reruns(folder, runs)
@@ -134,9 +130,8 @@ def compare(
                     tell(ended[waiting])
                 waiting = next(to_report, -1)
 
-        for place, before in enumerate(known):
-            if before is not None:
-                done(place, before)
+        for place, result in finished.items():
+            done(place, result)
 
         def newly(place: int, outcome: RunResult) -> None:
             done(place, replace(outcome, anew=why[place]))
@@ -236,6 +231,9 @@ def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> 
     """Return a hash of each section in `SHARED`. Input files are hashed by content."""
     whole = to_mapping(scenario)
     whole["task"] = {"loss": (whole.get("task") or {}).get("loss")}  # extra metrics do not affect training
+    if find_lora(scenario.model) is not None:
+        # These options decide how the adapters train. The initial model is the same for all their values.
+        whole["model"]["lora"] |= {"method": None, "dropout": None}
     return {
         key: hash_scenario_sections(
             {key: whole.get(key)}, [one for one in inputs if one.key[0] == key and one.key[:2] != ("task", "metrics")]

@@ -6,7 +6,7 @@ be computed again. This module recognizes their folders by the settings recorded
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -95,11 +95,9 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
     return found
 
 
-def sort_by_matching_label(stored: Sequence[StoredRun], planned: PlannedRun) -> Iterator[StoredRun]:
+def sort_by_matching_label(stored: Sequence[StoredRun], planned: PlannedRun) -> list[StoredRun]:
     """Yield the runs with the planned label first, so that a search usually ends after one comparison."""
-    label = f"{slug(planned.words)}-"
-    yield from (one for one in stored if one.folder.name.startswith(label))
-    yield from (one for one in stored if not one.folder.name.startswith(label))
+    return sorted(stored, key=lambda run: not run.has_label(planned))
 
 
 def find_earlier_study(candidates: Iterable[Path], plan: Sequence[PlannedRun], *, grows: bool = False) -> Path | None:

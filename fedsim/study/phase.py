@@ -35,7 +35,7 @@ from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver_spool
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.study.axes import refine_axis
-from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, lock_study_folder, run_folders, run_key
+from fedsim.study.batch import PlannedRun, lock_study_folder, run_key, split_finished_runs
 from fedsim.study.strategies import Blocks, get_compared_entries, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
 from fedsim.system.signals import StopSignals, get_stop_signals
@@ -77,16 +77,7 @@ class _PhaseRunner:
 
     def run_all(self, plan: Sequence[PlannedRun], what: str) -> list[RunResult]:
         """Execute the runs that have not finished yet, and return the results of all runs."""
-        folders = run_folders(self.folder, plan)
-        known = [
-            None if self.overwrite else find_finished_run(path, one) for path, one in zip(folders, plan, strict=True)
-        ]
-        found = {place: one for place, one in enumerate(known) if one is not None}
-        jobs = {
-            place: RunJob.from_planned_run(one, folders[place], anew=self.overwrite)
-            for place, one in enumerate(plan)
-            if place not in found
-        }
+        found, jobs = split_finished_runs(self.folder, plan, overwrite=self.overwrite)
         if self.say is not None:
             self.say(f"{what}: {len(plan)} runs" + (f", {len(found)} finished before" if found else ""))
 
@@ -161,18 +152,8 @@ def phase(
             mine = ended[number * len(seeds) : (number + 1) * len(seeds)]
             errors = _read_errors(mine, named)
             cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or world.rounds))
-        found = PhaseMap(
-            scenario.name,
-            folder,
-            x,
-            y,
-            tuple(rules),
-            tuple(seeds),
-            updates,
-            tuple(cells),
-            (),
-            _select_failed_runs(ended),
-        )
+        failed = _select_failed_runs(ended)
+        found = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
         write(found)  # save the diagram now, in case the border trials are interrupted
         pairs = _select_evenly(find_border_cells(cells), trials)
         if pairs:

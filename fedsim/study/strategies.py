@@ -11,7 +11,7 @@ import json
 import os
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, fields, replace
-from typing import Any
+from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError
 from fedsim.core.config.plain import format_short_value, plain_value
@@ -92,6 +92,11 @@ def _split_outside_brackets(text: str, separator: str) -> list[str]:
     return [part.strip() for part in parts]
 
 
+def _as_list(strategies: Blocks) -> list[Any]:
+    is_single = isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable)
+    return [strategies] if is_single else list(cast(Iterable[Block], strategies))
+
+
 def as_override(strategies: Blocks) -> str:
     """Return strategies as the override `compare=[...]`, which the scenario validates like any other.
 
@@ -101,9 +106,7 @@ def as_override(strategies: Blocks) -> str:
     'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
-    if isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable):
-        strategies = [strategies]
-    for one in strategies:
+    for one in _as_list(strategies):
         if isinstance(one, str):
             for name, options in parse(one):
                 _reject_unknown(name, options)
@@ -126,10 +129,7 @@ def _reject_unknown(name: str, options: Iterable[str]) -> None:
 
 def _build_compare_override(strategies: Blocks) -> str | tuple[str, Any]:
     """Return strategies as a `compare` override. Python objects that have no text form are passed unchanged."""
-    blocks = (
-        [strategies] if isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable) else strategies
-    )
-    blocks = list(blocks)
+    blocks = _as_list(strategies)
     try:
         return as_override(blocks)
     except TypeError:
@@ -208,16 +208,12 @@ def with_variants(
     """Append the `--variant` entries to `strategies`. These default to `compare:`, or else to `strategy:`."""
     if not variants:
         return strategies
-    lines: list[Any] = []
     if strategies is None:
         whole = read_with_strategies(source, None, overrides)
         listed = whole.origin.tree.entries.get("compare") if whole.origin is not None else None
-        lines += to_plain_value(listed.node) if listed is not None else [plain_value(whole.strategy)]
+        lines = to_plain_value(listed.node) if listed is not None else [plain_value(whole.strategy)]
     else:
-        if isinstance(strategies, Iterable) and not isinstance(strategies, str | Mapping):
-            lines.extend(strategies)
-        else:
-            lines.append(strategies)
+        lines = _as_list(strategies)
     return [*lines, *(parse_variant(one) if isinstance(one, str) else one for one in variants)]
 
 
@@ -333,9 +329,7 @@ def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
 
 def merge_errors(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
     """Merge the errors of several strategies into one error that lists each problem once."""
-
-    def problems() -> Iterator[Problem]:
-        for name, error in errors:
-            yield from error.problems or [Problem(f"--strategies {name}", 1, 1, "", str(error))]
-
-    return ScenarioError(list(dict.fromkeys(problems())))
+    problems: list[Problem] = []
+    for name, error in errors:
+        problems += error.problems or [Problem(f"--strategies {name}", 1, 1, "", str(error))]
+    return ScenarioError(list(dict.fromkeys(problems)))

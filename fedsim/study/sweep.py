@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import ConfidenceInterval, t_interval
-from fedsim.analysis.tables import format_axis_value
+from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import PlannedRun, RunJob, explain_reruns, find_finished_run, lock_study_folder, run_folders
+from fedsim.study.batch import PlannedRun, explain_reruns, lock_study_folder, split_finished_runs
 from fedsim.study.search.trials import Proposed, Trials, TrialScorer, generate_trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
@@ -44,7 +44,7 @@ class GridPoint:
     @property
     def settings_text(self) -> str:
         """The swept values as text, such as `strategy.beta=0.5, seed=1`."""
-        return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
+        return format_settings(self.values)
 
 
 @dataclass(frozen=True)
@@ -73,10 +73,10 @@ class Sweep:
     def best(self) -> dict[str, Any] | None:
         """The values of a search's best trial. None for a grid, or if no trial finished."""
         number = None if self.judge is None else self.judge.best_trial
-        found = next((point.values for point in self.points if point.values.get("trial") == number), None)
-        return (
-            None if number is None or found is None else {k: v for k, v in found.items() if k not in ("trial", "seed")}
-        )
+        values = next((point.values for point in self.points if point.values.get("trial") == number), None)
+        if number is None or values is None:
+            return None
+        return {key: value for key, value in values.items() if key not in ("trial", "seed")}
 
     @property
     def anew(self) -> tuple[str, ...]:
@@ -170,7 +170,7 @@ def sweep(
     if search is not None and search.how.trials < search.how.batch:
         filled = replace(search, how=replace(search.how, trials=search.how.batch))
         naming = next(generate_trials(whole, filled, TrialScorer(search.how.metric)))
-    plan = [PlannedRun.from_scenario(_format_values(values), one) for values, one in naming]
+    plan = [PlannedRun.from_scenario(format_settings(values), one) for values, one in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []
     with lock_study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
@@ -202,10 +202,12 @@ class _RunOptions:
 
 def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
     """Execute a batch's unfinished runs. All are appended to `points` first, and updated there as they finish."""
-    plan = [PlannedRun.from_scenario(_format_values(values), one) for values, one in batch]
-    start, folders, why = len(points), run_folders(how.folder, plan), explain_reruns(how.folder, plan)
-    for (values, _), one, path in zip(batch, plan, folders, strict=True):
-        points.append(GridPoint(values, one.scenario, path, None if how.overwrite else find_finished_run(path, one)))
+    plan = [PlannedRun.from_scenario(format_settings(values), one) for values, one in batch]
+    start, why = len(points), explain_reruns(how.folder, plan)
+    finished, jobs = split_finished_runs(how.folder, plan, overwrite=how.overwrite)
+    for place, (values, _) in enumerate(batch):
+        folder = (finished.get(place) or jobs[place]).folder
+        points.append(GridPoint(values, plan[place].scenario, folder, finished.get(place)))
     if how.tell is not None:
         for point in points[start:]:
             if point.outcome is not None:
@@ -216,11 +218,6 @@ def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -
         if how.tell is not None:
             how.tell(point)
 
-    jobs = {
-        place: RunJob.from_planned_run(one, folders[place], anew=how.overwrite)
-        for place, one in enumerate(plan)
-        if points[start + place].outcome is None
-    }
     run_all(jobs, how.parallel, lanes=how.lanes, signals=how.signals, done=done, say=how.say)
     return [point.outcome for point in points[start:] if point.outcome is not None]
 
@@ -242,18 +239,13 @@ def _expand_grid(
     grid = []
     for one, scenario in zip(values, expand(source, overrides), strict=True):
         others = {key: value for key, value in one.items() if key not in ("seed", "name")}
-        name = f"{scenario.name}: {_format_values(others)}"[:200] if others else scenario.name
+        name = f"{scenario.name}: {format_settings(others)}"[:200] if others else scenario.name
         grid.append((one, replace(scenario, name=name)))
     return grid
 
 
-def _format_values(values: Mapping[str, Any]) -> str:
-    return ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
-
-
 def _collect_final_metrics(point: GridPoint) -> dict[str, float]:
-    good = point.outcome is not None and not point.outcome.exit_code
-    final = point.outcome.final.items() if point.outcome is not None and good else ()
+    final = point.outcome.final.items() if point.outcome is not None and not point.outcome.exit_code else ()
     return {name: float(value) for name, value in final if name != "round"}
 
 

@@ -43,8 +43,6 @@ def write(found: CardResult) -> None:
     sections = [*map(PageSection.from_table, tables), PageSection("How to reproduce", again)]
     atomic_write(folder / PAGE, page(title, found.found.panels, sections).encode())
     if found.found.panels:
-        atomic_write(folder / PICTURE, draw(escape_control_characters(title), found.found.panels))
-        atomic_write(
-            folder / FIGURE,
-            paper_figure.render_vector_figure(escape_control_characters(title), found.found.panels, "svg"),
-        )
+        title = escape_control_characters(title)
+        atomic_write(folder / PICTURE, draw(title, found.found.panels))
+        atomic_write(folder / FIGURE, paper_figure.render_vector_figure(title, found.found.panels, "svg"))

@@ -11,7 +11,7 @@ Errors are divided by ||g||^2, so that 1 is the error of a zero update.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
@@ -114,13 +114,11 @@ def find_border_cells(cells: Sequence[PhaseCell]) -> list[tuple[PhaseCell, str, 
         if cell.winner is not None:
             lines.setdefault(("row", cell.row), []).append(cell)
             lines.setdefault(("column", cell.column), []).append(cell)
-
-    def both() -> Iterator[tuple[PhaseCell, str, str]]:
-        for line in lines.values():
-            for one, other in pairwise(line):
-                if one.winner != other.winner:
-                    yield one, str(one.winner), str(other.winner)
-                    yield other, str(other.winner), str(one.winner)
-
-    found = {(cell.column, cell.row, other): (cell, winner, other) for cell, winner, other in both()}
-    return [found[place] for place in sorted(found)]
+    borders = {
+        (cell.column, cell.row, str(neighbor.winner)): (cell, str(cell.winner), str(neighbor.winner))
+        for line in lines.values()
+        for pair in pairwise(line)
+        for cell, neighbor in (pair, pair[::-1])
+        if cell.winner != neighbor.winner
+    }
+    return [borders[key] for key in sorted(borders)]

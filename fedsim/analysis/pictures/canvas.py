@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 DPI = 130
-"""The same resolution as in `figures.draw`."""
+"""The resolution of the PNG files of reports, in dots per inch."""
 
 
 def create_figure(width: float, height: float) -> Figure:
@@ -22,8 +22,8 @@ def create_figure(width: float, height: float) -> Figure:
     return figure
 
 
-def render_png(figure: Figure) -> bytes:
+def render_png(figure: Figure, metadata: dict[str, str] | None = None) -> bytes:
     """Return a figure as a PNG."""
     file = io.BytesIO()
-    figure.savefig(file, format="png", dpi=DPI)
+    figure.savefig(file, format="png", dpi=DPI, metadata=metadata)
     return file.getvalue()

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Annotated
 import click
 import typer
 
+from fedsim.cli.options import RunsArgument, StoreOption
+
 if TYPE_CHECKING:
     from fedsim.store.database import RunRow
 
 
 def delete(
-    runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
+    runs: RunsArgument,
     folders: Annotated[bool, typer.Option("--folders", help="Delete the run folders too.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-    store: Annotated[
-        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
-    ] = None,
+    store: StoreOption = None,
 ) -> None:
     """Permanently delete runs from the results database. To hide a run instead, use `fedsim tag RUN archived`.
 

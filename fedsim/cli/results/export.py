@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import io
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import RunsArgument, StoreOption
+
 
 def export(
-    runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
+    runs: RunsArgument,
     out: Annotated[Path, typer.Option(help="The file to write.")],
     format: Annotated[str | None, typer.Option(help="csv or parquet; default from the extension of --out.")] = None,
-    store: Annotated[
-        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
-    ] = None,
+    store: StoreOption = None,
     metric: Annotated[list[str] | None, typer.Option(help="Export only this metric; may be repeated.")] = None,
 ) -> None:
     """Write the metrics of runs to one file: columns run, name, strategy, seed, round, metric, value.
@@ -28,7 +28,9 @@ def export(
     from fedsim.core.errors import ScenarioError
     from fedsim.metrics.csv_text import escape_text_cells
 
-    kind = _choose_export_format(format, out)
+    kind = format or out.suffix.lstrip(".")
+    if kind not in ("csv", "parquet"):
+        raise ScenarioError(f"--format: must be csv or parquet, got {kind or 'nothing'}")
     with open_for_reading(store_for(runs, store)) as opened:
         frame, problems = load_checked(opened, runs, metric or None)
     if problems:
@@ -42,14 +44,3 @@ def export(
 
     atomic_write(out, content.getvalue())
     typer.echo(f"{len(frame)} values of {frame['run'].nunique()} runs in {out}")
-
-
-def _choose_export_format(format: str | None, out: Path) -> Literal["csv", "parquet"]:
-    from fedsim.core.errors import ScenarioError
-
-    word = format or out.suffix.lstrip(".")
-    if word == "csv":
-        return "csv"
-    if word == "parquet":
-        return "parquet"
-    raise ScenarioError(f"--format: must be csv or parquet, got {word or 'nothing'}")

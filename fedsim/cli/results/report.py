@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import RunsArgument, StoreOption
+
 
 def report(
-    runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
+    runs: RunsArgument,
     out: Annotated[Path, typer.Option(help="The file to write: .html, .png, .pdf or .svg.")],
-    store: Annotated[
-        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
-    ] = None,
+    store: StoreOption = None,
     title: Annotated[str | None, typer.Option(help="The report's title; default: the runs' common name.")] = None,
 ) -> None:
     """Write a self-contained report: settings, curves with bands, paired tests, participation, versions and hashes.
@@ -34,17 +33,14 @@ def report(
         raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
     with open_for_reading(store_for(runs, store)) as opened:
         rows = chosen(opened.runs(), runs)
-        from fedsim.analysis.report import build_report as reported
+        from fedsim.analysis.report import build_report
         from fedsim.system.files import atomic_write
 
-        made = reported(opened, rows, title)
-        written: dict[str, Callable[[], bytes]] = {
-            "html": lambda: made.to_html().encode(),
-            "png": made.to_png,
-            "pdf": lambda: made.to_vector_figure("pdf"),
-            "svg": lambda: made.to_vector_figure("svg"),
-        }
-        atomic_write(out, written[kind]())
+        made = build_report(opened, rows, title)
+        if kind in ("pdf", "svg"):
+            atomic_write(out, made.to_vector_figure("pdf" if kind == "pdf" else "svg"))
+        else:
+            atomic_write(out, made.to_png() if kind == "png" else made.to_html().encode())
     groups = len(made.run_groups)
     typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
     if made.not_counted:

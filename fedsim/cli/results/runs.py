@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fedsim.cli.options import create_console
+
 if TYPE_CHECKING:
     from fedsim.store.database import RunRow
 
@@ -33,7 +35,6 @@ def runs(
     --------
     fedsim runs --search mine
     """
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
@@ -70,18 +71,14 @@ def runs(
         cells = (*first, *(column[place] for column in more.values()), *last)
         # Text() stops Rich from reading names as markup.
         table.add_row(*(Text(escape_control_characters(cell)) for cell in cells))
-    console = Console()
-    if not console.is_terminal:
-        console = Console(width=10_000)  # Do not cut or wrap lines when the output is piped.
+    console = create_console()
     console.print(table)
     if len(every) > limit:
-        console.print(f"{len(every) - limit} more; increase --limit to show them", highlight=False)
+        console.print(f"{len(every) - limit} more; increase --limit to show them")
     if some and not every:
-        console.print("no run matches; `fedsim runs` without options lists all unarchived runs", highlight=False)
+        console.print("no run matches; `fedsim runs` without options lists all unarchived runs")
     if not some:
-        console.print(
-            "no runs yet; `fedsim new mine` creates a scenario, and `fedsim demo` runs an example", highlight=False
-        )
+        console.print("no runs yet; `fedsim new mine` creates a scenario, and `fedsim demo` runs an example")
 
 
 def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -6,15 +6,15 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import StoreOption
+
 
 def tag(
     run: Annotated[str, typer.Argument(help="A run id, unique id prefix, run name or run folder.")],
     word: Annotated[str, typer.Argument(metavar="TAG", help="One word; `archived` hides a run from `fedsim runs`.")],
     note: Annotated[str | None, typer.Option(help="A note to store with the tag.")] = None,
     remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
-    store: Annotated[
-        str | None, typer.Option(help="The results database; default: the first run folder's, or runs/fedsim.db.")
-    ] = None,
+    store: StoreOption = None,
 ) -> None:
     """Tag a run, or all runs with the given name. `fedsim runs --tag TAG` lists the tagged runs.
 

@@ -8,13 +8,15 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import OverwriteRunOption
+
 SCENARIO = "quickstart.yaml"
 """The packaged copy of `scenarios/quickstart.yaml`, in this module's folder."""
 
 
 def demo(
     out: Annotated[Path | None, typer.Option(help="Folder for the results; default runs/quickstart-HASH.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")] = False,
+    overwrite: OverwriteRunOption = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the final line.")] = False,
 ) -> None:
     """Run the quickstart scenario in one process: 100 intermittently available clients with non-IID data.

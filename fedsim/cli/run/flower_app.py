@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import OverwriteRunOption
+
 
 def flower_app(
     path: Annotated[Path, typer.Argument(help="The app's folder, with its pyproject.toml.")],
@@ -23,7 +25,7 @@ def flower_app(
     out: Annotated[
         str | None, typer.Option(help="Folder for the results; default runs/NAME with --participation.")
     ] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")] = False,
+    overwrite: OverwriteRunOption = False,
 ) -> None:
     """Run an unmodified Flower app (ServerApp and ClientApp) with fixed node ids and seeded random number generators.
 

@@ -7,14 +7,14 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.options import DeviceOption, OverwriteRunOption, ScenarioArgument, SetOption, collect_overrides
 
 
 def run(
-    scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
+    scenario: ScenarioArgument,
     out: Annotated[Path | None, typer.Option(help="Folder for the results; default runs/NAME-HASH.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")] = False,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    overwrite: OverwriteRunOption = False,
+    set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only errors.")] = False,
     device: DeviceOption = None,
 ) -> None:

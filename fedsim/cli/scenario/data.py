@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fedsim.cli.options import SetOption
+
 if TYPE_CHECKING:
     from fedsim.core import ClientData
     from fedsim.data import QuadraticData
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 def data(
     scenario: Annotated[str, typer.Argument(help="A scenario file, or `get` or `list`.")],
     name: Annotated[str | None, typer.Argument(help="With `get`: the dataset to download.")] = None,
-    set: Annotated[list[str] | None, typer.Option(help="Override a value, as in a.b=c. May be repeated.")] = None,
+    set: SetOption = None,
     out: Annotated[Path | None, typer.Option(help="Plot each client's labels into this PNG file.")] = None,
     from_: Annotated[
         Path | None,

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fedsim.cli.options import RoundsOption, SetOption, create_console
+
 if TYPE_CHECKING:
     from rich.console import Console
 
@@ -23,11 +25,11 @@ MAX_LABEL_CLIENTS = 20_000
 def participation(
     scenario: Annotated[str, typer.Argument(help="The scenario file, or `fit` to fit a process to a trace.")],
     trace: Annotated[str | None, typer.Argument(help="With `fit`: a CSV trace or a schedule file.")] = None,
-    rounds: Annotated[int | None, typer.Option(min=1, help="The number of rounds; default the scenario's.")] = None,
+    rounds: RoundsOption = None,
     out: Annotated[
         Path | None, typer.Option(help="Folder for the plots; default runs/NAME-participation. With `fit`: a PNG file.")
     ] = None,
-    set: Annotated[list[str] | None, typer.Option(help="Override a key, as KEY=VALUE; may be repeated.")] = None,
+    set: SetOption = None,
     kind: Annotated[str | None, typer.Option(help="With `fit`: markov, cyclic or sine.")] = None,
     round_s: Annotated[float | None, typer.Option(help="With `fit`: seconds per round in a CSV trace.")] = None,
 ) -> None:
@@ -107,7 +109,7 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
     known = statistics.describe_arrivals(found, population.weights, effective)
     title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
 
-    console = _open_console()
+    console = create_console()
     console.print(f"{title}, {population.num_clients:,} clients, {found.steps:,} steps", style="bold", markup=False)
     totals = Table(box=None, pad_edge=False, show_header=False)
     clients = Table("fastest first", box=None, pad_edge=False)
@@ -190,7 +192,7 @@ def _print_summary(known: dict[str, Any], found: ScheduleSummary, title: str) ->
     from fedsim.participation.schedules.report import build_table_rows, gap_bins
     from fedsim.system.terminal import escape_control_characters
 
-    console = _open_console()
+    console = create_console()
     table = Table(
         title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
     )
@@ -201,15 +203,6 @@ def _print_summary(known: dict[str, Any], found: ScheduleSummary, title: str) ->
         table.add_row(*row)
     console.print(table, markup=False)
     _print_bars(console, "gaps between participations", gap_bins(found))
-
-
-def _open_console() -> Console:
-    from rich.console import Console
-
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console.width = 200  # Do not cut lines when the output is piped.
-    return console
 
 
 def _print_bars(console: Console, title: str, bins: list[tuple[str, float]]) -> None:

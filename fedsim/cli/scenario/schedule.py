@@ -8,12 +8,14 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import RoundsOption, SetOption
+
 
 def schedule(
     scenario: Annotated[str, typer.Argument(help="The scenario file.")],
     out: Annotated[Path, typer.Option(help="The schedule file to write (.npz).")],
-    rounds: Annotated[int | None, typer.Option(min=1, help="The number of rounds; default the scenario's.")] = None,
-    set: Annotated[list[str] | None, typer.Option(help="Override a key, as KEY=VALUE; may be repeated.")] = None,
+    rounds: RoundsOption = None,
+    set: SetOption = None,
 ) -> None:
     """Write a scenario's participation as a file of rounds x clients that can be hashed, shared and replayed.
 

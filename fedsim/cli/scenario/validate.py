@@ -6,15 +6,13 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import SetOption
 from fedsim.core import Problem, ScenarioError
 
 
 def validate(
     files: Annotated[list[str], typer.Argument(metavar="FILE...", help="Scenario files.", show_default=False)],
-    overrides: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Override a value, e.g. strategy.beta=0.3; repeatable."),
-    ] = None,
+    overrides: SetOption = None,
 ) -> None:
     """Check scenario files and print one line per error. The exit code is 2 if there are errors.
 

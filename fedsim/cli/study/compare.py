@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.options import (
+    DeviceOption,
+    LanesOption,
+    OverwriteStudyOption,
+    ParallelOption,
+    ScenarioArgument,
+    SeedsOption,
+    SetOption,
+    collect_overrides,
+)
 from fedsim.cli.study.progress import exiting_on_signal, print_empty, print_failed, print_outcome, warn
 
 if TYPE_CHECKING:
@@ -17,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def compare(
-    scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
+    scenario: ScenarioArgument,
     strategies: Annotated[
         str | None,
         typer.Option(
@@ -31,10 +40,7 @@ def compare(
             metavar="NAME:KEY=VALUE,...", help="Also compare the scenario with these keys changed; may be repeated."
         ),
     ] = None,
-    seeds: Annotated[
-        str,
-        typer.Option(metavar="N|LIST", help="A number of seeds, starting at the scenario's seed, or a list: 1,4,7."),
-    ] = "5",
+    seeds: SeedsOption = "5",
     tune: Annotated[
         list[str] | None,
         typer.Option(
@@ -63,14 +69,10 @@ def compare(
     last: Annotated[
         int, typer.Option(min=1, metavar="K", help="Average final values over the last K evaluations.")
     ] = 1,
-    parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
-    ] = None,
-    lanes: Annotated[
-        bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
-    ] = True,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    parallel: ParallelOption = None,
+    lanes: LanesOption = True,
+    overwrite: OverwriteStudyOption = False,
+    set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the tables.")] = False,
     device: DeviceOption = None,
     personal: Annotated[

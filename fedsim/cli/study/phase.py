@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
 from fedsim.cli.study.progress import exiting_on_signal, warn
 
 
@@ -30,10 +31,7 @@ def phase(
             help="Strategies, as in `compare --strategies`; default the file's `compare:`, or seven built-in ones.",
         ),
     ] = None,
-    seeds: Annotated[
-        str,
-        typer.Option(metavar="N|LIST", help="A number of seeds, starting at the scenario's seed, or a list: 1,4,7."),
-    ] = "5",
+    seeds: SeedsOption = "5",
     updates: Annotated[
         int | None,
         typer.Option(
@@ -48,14 +46,10 @@ def phase(
         typer.Option(min=0, metavar="K", help="Pairs of cells at region borders to test by training; default all."),
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/phase-NAME-HASH.")] = None,
-    parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
-    ] = None,
-    lanes: Annotated[
-        bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
-    ] = True,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    parallel: ParallelOption = None,
+    lanes: LanesOption = True,
+    overwrite: OverwriteStudyOption = False,
+    set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the map.")] = False,
 ) -> None:
     """Map the strategy with the lowest update error over two settings, and test the region borders by training.

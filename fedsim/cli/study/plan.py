@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+
+from fedsim.cli.options import ScenarioArgument, SetOption
 
 if TYPE_CHECKING:
     from fedsim.scenario import Sourced
@@ -13,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def plan(
-    scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
+    scenario: ScenarioArgument,
     probe_rounds: Annotated[
         int, typer.Option(min=0, help="The number of rounds to run for the time estimate; 0 skips it.")
     ] = 5,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    set_: SetOption = None,
 ) -> None:
     """Show every setting with its source, and estimate the cohort sizes, memory and time of a run.
 
@@ -31,19 +32,11 @@ def plan(
 
     loaded = load(scenario, set_ or [])
 
-    from fedsim.study.plan import estimate_run as planned
+    from fedsim.study.plan import estimate_run
 
-    found = planned(loaded, probe_rounds=probe_rounds)
-    for line in (
-        *_format_settings(found),
-        "",
-        *_describe_cohorts(found),
-        "",
-        *_format_requirements(found),
-        "",
-        *_describe_time_estimate(found),
-    ):
-        typer.echo(line)
+    found = estimate_run(loaded, probe_rounds=probe_rounds)
+    sections = (_format_settings, _describe_cohorts, _format_requirements, _describe_time_estimate)
+    typer.echo("\n\n".join("\n".join(describe(found)) for describe in sections))
     found.check()
 
 

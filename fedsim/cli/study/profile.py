@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fedsim.cli.options import ScenarioArgument, SetOption, create_console
+
 if TYPE_CHECKING:
     from fedsim.study.profiling.profile import Profile
 
@@ -14,10 +16,10 @@ PICTURE = "profile.png"
 
 
 def profile(
-    scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
+    scenario: ScenarioArgument,
     rounds: Annotated[int, typer.Option(min=2, help="The number of rounds to run; the first is a warm-up.")] = 20,
     out: Annotated[Path | None, typer.Option(help="Folder for the run and a timeline of its median round.")] = None,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    set_: SetOption = None,
 ) -> None:
     """Run a few rounds and show the time that the driver and each host spend in each phase.
 
@@ -33,31 +35,28 @@ def profile(
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
 
     from fedsim.study.profiling.flame import draw
-    from fedsim.study.profiling.profile import profile_run as measure
+    from fedsim.study.profiling.profile import profile_run
     from fedsim.system.terminal import escape_control_characters
 
     if out is not None:
-        found = measure(loaded, out)
+        found = profile_run(loaded, out)
         draw(replace(found, name=escape_control_characters(found.name)), out / PICTURE)
     else:
         with tempfile.TemporaryDirectory() as folder:
-            found = measure(loaded, Path(folder) / "run")
+            found = profile_run(loaded, Path(folder) / "run")
     _print_profile(found)
     if out is not None:
         typer.echo(f"\npicture of the median round: {out / PICTURE}")
 
 
 def _print_profile(found: Profile) -> None:
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     from fedsim.study.profiling.profile import MEANING, PHASES
     from fedsim.system.terminal import escape_control_characters
 
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console.width = 200  # Do not cut lines when the output is piped.
+    console = create_console()
     title = f"{found.name}: {1e3 * found.wall_s:.2f} ms a round (median of {len(found.rounds)}); mean ms by phase"
     table = Table(
         title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False

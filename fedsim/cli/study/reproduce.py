@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_overrides
 from fedsim.cli.study.progress import exiting_on_signal, warn
 
 if TYPE_CHECKING:
@@ -27,13 +27,11 @@ def reproduce(
             help="A number of seeds, starting at the card's seed, or a list: 1,4,7; default the card's.",
         ),
     ] = None,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    set_: SetOption = None,
     quick: Annotated[bool, typer.Option("--quick", help="Run the card's short version, which takes minutes.")] = False,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/cards/NAME.")] = None,
-    parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
-    ] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
+    parallel: ParallelOption = None,
+    overwrite: OverwriteStudyOption = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the verdicts.")] = False,
     device: DeviceOption = None,
 ) -> None:

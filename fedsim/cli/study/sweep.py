@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.options import (
+    DeviceOption,
+    LanesOption,
+    OverwriteStudyOption,
+    ParallelOption,
+    SetOption,
+    collect_overrides,
+)
 from fedsim.cli.study.progress import exiting_on_signal, print_empty, print_failed, print_outcome, warn
 
 if TYPE_CHECKING:
@@ -19,15 +26,11 @@ if TYPE_CHECKING:
 
 def sweep(
     scenario: Annotated[Path, typer.Argument(help="The scenario file, with a `sweep:` block.")],
-    parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
-    ] = None,
-    lanes: Annotated[
-        bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
-    ] = True,
+    parallel: ParallelOption = None,
+    lanes: LanesOption = True,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/sweep-NAME-HASH.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
-    set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
+    overwrite: OverwriteStudyOption = False,
+    set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the table.")] = False,
     device: DeviceOption = None,
 ) -> None:
@@ -77,15 +80,14 @@ def _print_point(point: GridPoint) -> None:
 
 def _describe_best_trial(found: Sweep) -> str:
     """Return one line with the best trial of a search and the number of trials by outcome."""
-    from fedsim.analysis.tables import format_axis_value
+    from fedsim.analysis.tables import format_settings
 
     assert found.judge is not None, "called only after a search"
     number, ended = found.judge.best_trial, [one.status for one in found.judge.trials.values()]
     counts = ", ".join(f"{ended.count(how)} {how}" for how in dict.fromkeys(ended))
     if number is None or found.best is None:
         return f"no trial finished ({counts})"
-    words = ", ".join(f"{key}={format_axis_value(value)}" for key, value in found.best.items())
-    value = found.judge.trials[number].value
+    words, value = format_settings(found.best), found.judge.trials[number].value
     return f"best of {len(ended)} trials ({counts}): trial {number}, {words}: {found.judge.metric} {value:.4g}"
 
 

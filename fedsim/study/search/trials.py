@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.tables import format_axis_value
+from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.rng import digest
 from fedsim.metrics.registry import HEADLINES, higher_is_better
@@ -216,8 +216,7 @@ def _trial_runs(
     bare: Scenario, number: int, values: Mapping[str, Any], seeds: Sequence[int] | None, stop: Stop | None
 ) -> list[Proposed]:
     """Return the runs of a trial, one for each seed."""
-    words = ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
-    chosen = replace(override(bare, [*values.items()]), name=f"{bare.name}: {words}"[:200], stop=stop)
+    chosen = replace(override(bare, [*values.items()]), name=f"{bare.name}: {format_settings(values)}"[:200], stop=stop)
     if seeds is None:
         return [({"trial": number, **values}, chosen)]
     return [({"trial": number, **values, "seed": seed}, replace(chosen, seed=seed)) for seed in seeds]

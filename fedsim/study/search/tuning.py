@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass, replace
-from itertools import product
+from itertools import islice, product
 from math import nan, prod
 from operator import index
 from pathlib import Path
@@ -20,6 +20,7 @@ from fedsim.analysis.comparison import ComparedRun
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.per_client import find_stand_in
+from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuned import Tuning, TuningResult
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import field_name, respell
@@ -28,7 +29,7 @@ from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, format_value
 from fedsim.scenario.types import get_config_keys
-from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, run_folders
+from fedsim.study.batch import PlannedRun, split_finished_runs
 from fedsim.study.search.goals import without_target
 from fedsim.study.workers import run_all
 from fedsim.system.signals import StopSignals
@@ -142,16 +143,12 @@ class TuningGrid:
             (
                 cell,
                 PlannedRun.from_scenario(
-                    f"{cell.label}-{_format_values(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)
+                    f"{cell.label}-{format_settings(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)
                 ),
             )
             for seed in self.seeds
             for cell in self.cells
         ]
-
-
-def _format_values(values: Mapping[str, Any]) -> str:
-    return TuningResult("", values, ()).settings_text
 
 
 def build_tuning_grid(
@@ -195,21 +192,19 @@ def build_tuning_grid(
             try:
                 cells.append(_build_cell(label, ready[label], chosen, share))
             except ScenarioError as error:
-                where = f"--tune {_format_values(chosen)} ({label})"
+                where = f"--tune {format_settings(chosen)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
     if problems:
         raise ScenarioError(list(problems))
     start = first.seed + SEED_STEP
     fresh = (seed % 2**63 for seed in range(start, start + asked.seeds + len(seeds)) if seed % 2**63 not in seeds)
-    return TuningGrid(
-        asked, share, tuple(seed for seed, _ in zip(fresh, range(asked.seeds), strict=False)), tuple(cells), kept
-    )
+    return TuningGrid(asked, share, tuple(islice(fresh, asked.seeds)), tuple(cells), kept)
 
 
 def _build_cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> TuningPoint:
     chosen = override(whole, [*values.items(), ("validation", None)])
     tried = override(whole, [*values.items(), ("validation", share), ("probe", None)])  # a probe would only take time
-    name = f"{whole.name}, {_format_values(values)}"[:200]
+    name = f"{whole.name}, {format_settings(values)}"[:200]
     return TuningPoint(label, values, replace(tried, name=name, stop=without_target(tried.stop)), chosen)
 
 
@@ -224,8 +219,9 @@ def _lacks_key(config: Any, key: str) -> bool:
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
-        name = field_name(part, _get_config_keys(config))
-        if name not in _get_config_keys(config):
+        keys = get_config_keys(type(config))
+        name = field_name(part, keys)
+        if name not in keys:
             return True
         config = getattr(config, name)
     return False
@@ -243,17 +239,12 @@ def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tup
             lacking = [_lacks_key(one, key) for one in ready.values()]
             if all(lacking):
                 holders = (_get_dotted(one, section) for one in ready.values())
-                known = {name for held in holders if is_dataclass(held) for name in _get_config_keys(held)}
+                known = {name for held in holders if is_dataclass(held) for name in get_config_keys(type(held))}
                 wrong.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
             else:
                 wrong.append(f"--tune {key}: every entry with this option sets it explicitly; remove it there")
     if wrong:
         raise ScenarioError("\n".join(wrong))
-
-
-def _get_config_keys(config: Any) -> Mapping[str, object]:
-    kind: type = type(config)
-    return get_config_keys(kind)
 
 
 def _get_dotted(config: Any, key: str) -> Any:
@@ -285,24 +276,14 @@ def run_grid(
     """
     plan = found.plan
     runs = [one for _, one in plan]
-    folders = run_folders(parent / FOLDER, runs)
-    ended = {
-        place: known
-        for place, (path, one) in enumerate(zip(folders, runs, strict=True))
-        if not overwrite and (known := find_finished_run(path, one)) is not None
-    }
+    ended, jobs = split_finished_runs(parent / FOLDER, runs, overwrite=overwrite)
 
     def done(place: int, outcome: RunResult) -> None:
         ended[place] = outcome
         if tell is not None:
             cell = plan[place][0]
-            tell(ComparedRun(f"{cell.label}, {_format_values(cell.values)}", runs[place].scenario.seed, outcome))
+            tell(ComparedRun(f"{cell.label}, {format_settings(cell.values)}", runs[place].scenario.seed, outcome))
 
-    jobs = {
-        place: RunJob.from_planned_run(one, folders[place], anew=overwrite)
-        for place, one in enumerate(runs)
-        if place not in ended
-    }
     if say is not None:
         again = f", {len(ended)} of them finished before" if ended else ""
         say(f"tuning {', '.join(found.asked.axes)}: {len(runs)} runs{again}")
@@ -334,7 +315,7 @@ def _raise_on_failures(plan: Sequence[tuple[TuningPoint, PlannedRun]], outcomes:
     failed = [(cell, one, end) for (cell, one), end in zip(plan, outcomes, strict=True) if end.status == "failed"]
     if failed:
         lines = (
-            f"tuning {cell.label}, {_format_values(cell.values)}, seed {one.scenario.seed}: {end.error}"
+            f"tuning {cell.label}, {format_settings(cell.values)}, seed {one.scenario.seed}: {end.error}"
             for cell, one, end in failed
         )
         raise TuningError("\n".join(dict.fromkeys(lines)), max(end.exit_code for _, _, end in failed))
