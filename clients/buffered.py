@@ -22,14 +22,13 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.clients.client_evaluation import compute_trained_models
+from fedsim.clients.client_evaluation import LAST_SEEN, compute_trained_models
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import UpdateDelivery
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import Node, StartedTask
+from fedsim.clients.node import TAKEN, Node, StartedTask
 from fedsim.clients.personal.state import PERSONAL
-from fedsim.clients.personal_evaluation import LAST_SEEN
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
@@ -65,9 +64,11 @@ class BufferedNode(Node):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.states = None if self.states is None else _StatesOfStep()
-        plain = not self._build_training_inputs(Task(1, np.zeros(0, np.float32), _NOBODY, {}), _NOBODY)
+        reads_client_state = (
+            self.halves.there or self.states is not None or not self.memories.keys().isdisjoint((TAKEN, PERSONAL))
+        )
         # The lane size is not a condition here, because a run can resume on a device that has another one.
-        if plain and PERSONAL not in self.memories and not self.trainer.layout.buffers.size:
+        if not reads_client_state and not self.trainer.layout.buffers.size:
             self.memories[UPDATES] = Memory(self.trainer.layout.size, device=self.device)
             self.memories[STATISTICS] = Memory(6)  # Three float64 numbers, viewed as float32.
             if LAST_SEEN in self.memories:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -10,8 +10,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients import gpu
 from fedsim.clients.evaluation import ChunkResults, Evaluator, Runner
 from fedsim.clients.kernels import LaneResult
+from fedsim.clients.kernels.choice import count_fitting
 from fedsim.core import ClientData, Examples, LocalWork, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
@@ -21,6 +23,10 @@ DECILES = 10
 """The number of groups into which clients are sorted by their participation probability."""
 PERSONAL_CHUNK = 16
 """The minimum number of clients in one unit of work (chunk) when clients fine-tune before evaluation."""
+LAST_SEEN = "last_seen"
+"""The memory with the shared part of each client's model, as it was at the end of the client's last training."""
+_GROUP_BYTES = 1 << 22
+"""The total size of the clients' models that are assembled at a time."""
 
 
 def select_client_test_data(data: ClientData) -> Any | None:
@@ -57,9 +63,8 @@ class ClientEvaluator:
     def evaluate(self, params: Parameters, run: Runner | None = None) -> Vector:
         """Return the metric of a model (d + b,) for each client, (M,). A chunk is a batch of examples."""
         job = partial(_evaluate_batches, params=params, clients=self.clients)
-        return self._compute_client_metrics(
-            (run or self.evaluator.run)(job, -(-self.num_examples // self.evaluator.batch_size))
-        )
+        num_batches = -(-self.num_examples // self.evaluator.batch_size)
+        return add_measurements(self.metric, (run or self.evaluator.run)(job, num_batches), self.clients)
 
     def evaluate_fine_tuned(self, params: Parameters, round: int, run: Runner | None = None) -> Vector:
         """Fine-tune a model (d + b,) on each client, and return the metric of each client's own model, (M,).
@@ -72,10 +77,7 @@ class ClientEvaluator:
         size = lane * -(-PERSONAL_CHUNK // lane)
         groups = np.split(self.clients, range(size, len(self.clients), size))
         job = partial(_personalize_groups, params=params, groups=groups, work=self.personal, round=max(1, round))
-        return self._compute_client_metrics((run or self.evaluator.run)(job, len(groups)))
-
-    def _compute_client_metrics(self, parts: Iterable[tuple[int, Measured]]) -> Vector:
-        return add_measurements(self.metric, parts, self.clients)
+        return add_measurements(self.metric, (run or self.evaluator.run)(job, len(groups)), self.clients)
 
 
 def add_measurements(metric: TaskMetric, parts: Iterable[tuple[int, Measured]], clients: Ids) -> Vector:
@@ -84,6 +86,31 @@ def add_measurements(metric: TaskMetric, parts: Iterable[tuple[int, Measured]], 
     for client, part in parts:
         whole[client] = metric.add(whole[client], part) if client in whole else part
     return np.array([metric.value(whole[client]) for client in clients.tolist()])
+
+
+def score_own_models(
+    evaluator: Evaluator,
+    get_models: Callable[[Ids], Parameters],
+    clients: Ids,
+    fine_tuning: LocalWork | None = None,
+    round: int = 1,
+) -> Vector:
+    """Return the task's first metric (C,) for each client, with its own model and on its own examples.
+
+    Parameters
+    ----------
+    get_models : returns the whole models (k, d + b) of some of the clients.
+    fine_tuning : local training that is applied to a copy of each model first, with the learning rate of `round`.
+    """
+    size = count_fitting(_GROUP_BYTES, 4 * evaluator.layout.total)
+    if fine_tuning is not None:
+        size = evaluator.get_fine_tuning_trainer(fine_tuning).group
+    measurements = []
+    with gpu.explaining_gpu_errors("while evaluating"):
+        for first in range(0, len(clients), size):
+            group = clients[first : first + size]
+            measurements += measure_own_models(evaluator, get_models(group), group, fine_tuning, max(1, round))
+    return add_measurements(evaluator.metrics[0], measurements, clients)
 
 
 def measure_own_models(

@@ -5,10 +5,8 @@ from __future__ import annotations
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate
 from math import isfinite
 from time import perf_counter
 from typing import Any
@@ -18,6 +16,7 @@ import numpy.typing as npt
 
 from fedsim.clients import gpu
 from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.model import describe_nonfinite_entries
 from fedsim.clients.deadline import ClientTimeoutError, enforce_deadline
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
@@ -121,14 +120,10 @@ class UpdateDelivery:
             group = pending.pop(0)
             done = 0
             try:
-                lanes = self._train_clients(group) if ready is None else ready
+                lanes = self.train_unchecked(group) if ready is None else ready
                 ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
-                    with (
-                        nullcontext()
-                        if self.timeout_s is None
-                        else enforce_deadline(self._compute_time_limit(len(group) - done))
-                    ):
+                    with enforce_deadline(self._compute_time_limit(len(group) - done)):
                         lane = next(lanes, None)
                     if lane is None:
                         break
@@ -137,12 +132,10 @@ class UpdateDelivery:
             except Exception as error:
                 _raise_if_fatal(error)
                 rest = group[done:]  # The earlier lanes have been yielded.
-                if self.foreign is not None:  # Custom training runs one client at a time, so the next one failed.
+                # Custom training runs one client at a time, so the error belongs to the next client.
+                if self.foreign is not None or len(rest) == 1:
                     self._failures.append(_describe_failure(int(rest[0]), error))
-                    pending = [rest[1:], *pending]
-                    continue
-                if len(rest) == 1:
-                    self._failures.append(_describe_failure(int(rest[0]), error))
+                    pending = [rest[1:], *pending] if len(rest) > 1 else pending
                     continue
                 # A trial has no side effects, because all randomness is keyed.
                 sound = [client for client in rest if self._try_training_alone(client)]
@@ -150,16 +143,17 @@ class UpdateDelivery:
                 # If the clients only fail together, they train one at a time.
                 pending = [*([again] if len(sound) < len(rest) else np.split(rest, len(rest))), *pending]
 
-    def _compute_time_limit(self, left: int) -> float:
+    def _compute_time_limit(self, left: int) -> float | None:
         """Return how long the next lane may take."""
-        assert self.timeout_s is not None, "only called with client.timeout_s"
+        if self.timeout_s is None:
+            return None
         return self.timeout_s * max(1, min(left, self.trainer.group))  # A lane gets the time of all its clients.
 
     def _try_training_alone(self, client: int) -> bool:
         """Train one client as a trial. Return whether it succeeds, and record the failure if not."""
         try:
             with enforce_deadline(self.timeout_s):
-                for _ in self._train_clients(np.array([client], np.int64)):
+                for _ in self.train_unchecked(np.array([client], np.int64)):
                     continue
         except Exception as error:
             _raise_if_fatal(error)
@@ -167,18 +161,18 @@ class UpdateDelivery:
             return False
         return True
 
-    def _train_clients(self, group: Ids) -> Iterator[LaneResult]:
+    def train_unchecked(self, group: Ids) -> Iterator[LaneResult]:
         """Train some of the clients, each with its own starting point, optimizer state and buffers if it has any."""
-        beside: dict[str, Any] = {"given": self.given, "foreign": self.foreign}
-        beside = {name: one for name, one in beside.items() if one is not None}
-        if self.params.ndim == 1 and self.kept is None and self.buffers is None:
-            return self.trainer.train_lanes(self.params, group, self.round, **beside)
-        places = np.searchsorted(self.clients, group)
-        if self.buffers is not None:
-            beside["buffers"] = self.buffers[places]
-        starts = self.params if self.params.ndim == 1 else self.params[places]
-        kept = None if self.kept is None else self.kept[places]
-        return self.trainer.train_lanes(starts, group, self.round, kept, **beside)
+        rows = self.clients.searchsorted(group)
+        return self.trainer.train_lanes(
+            self.params if self.params.ndim == 1 else self.params[rows],
+            group,
+            self.round,
+            kept=None if self.kept is None else self.kept[rows],
+            buffers=None if self.buffers is None else self.buffers[rows],
+            given=self.given,
+            foreign=self.foreign,
+        )
 
     def _check(self, lane: LaneResult, poisoned: Ids | None) -> LaneResult:
         """Keep only the finite updates of the right length, and add them to the statistics."""
@@ -219,24 +213,10 @@ class UpdateDelivery:
             moved = lane.deltas[place]
             if lane.buffers is not None:
                 moved = np.concatenate([moved, lane.buffers[place]])
-            self._failures.append(
-                Failure(int(lane.clients[place]), "non-finite", self._locate_nonfinite_entries(np.asarray(moved)))
-            )
-        kept = np.flatnonzero(finite)
-        return lane.at(kept), squares[kept]
-
-    def _locate_nonfinite_entries(self, delta: npt.NDArray[np.float32]) -> str:
-        """Describe how many entries of an update are not finite, and where the first one is."""
-        layout = self.trainer.layout
-        names, offsets = layout.names + layout.buffers.names, (0, *accumulate(layout.sizes + layout.buffers.sizes))
-        bad = np.flatnonzero(~np.isfinite(delta))
-        first = int(bad[0])
-        tensor = int(np.searchsorted(offsets, first, side="right")) - 1
-        inside = first - offsets[tensor]
-        return (
-            f"{len(bad)} of {len(delta)} entries of the update are not finite; the first is in {names[tensor]} at "
-            f"index {inside}"
-        )
+            text = describe_nonfinite_entries(self.trainer.layout, np.asarray(moved))
+            self._failures.append(Failure(int(lane.clients[place]), "non-finite", text))
+        valid = np.flatnonzero(finite)
+        return lane.at(valid), squares[valid]
 
 
 def _raise_if_fatal(error: Exception) -> None:

@@ -25,7 +25,7 @@ from fedsim.clients.kernels.convolution import choose_forward
 from fedsim.clients.kernels.feed import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.numerics import pin_numerics
 from fedsim.clients.training import Trainer
-from fedsim.core import ClientData, Examples, FedsimError, Layout, LocalWork, ScenarioError, Targets, rng
+from fedsim.core import ClientData, Examples, FedsimError, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.input_fields import find_fields
 from fedsim.data import QuadraticData
@@ -39,7 +39,7 @@ from fedsim.models.modules.output_check import check_output, describe_model, rej
 from fedsim.plugins.errors import place_of_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.portable import release_freed_memory
-from fedsim.task import LearningTask, TaskMetric
+from fedsim.task import LearningTask
 from fedsim.task.metric import Measured
 
 LARGE_BATCH_BYTES = 16 << 20
@@ -113,13 +113,13 @@ class Evaluator:
         targets = Targets.of(data)
         filled = (task or LearningTask()).filled(targets)
         assert filled.loss is not None
-        self._loss, self._metrics = filled.loss, filled.metrics or ()
+        self._loss, self.metrics = filled.loss, filled.metrics or ()
         outputs, fields = self._loss.outputs(targets), find_fields(data)
         module = build(config, data.input_shape, outputs, seed, tokens=targets.integers, fields=fields)
         share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module, self._name = module.to(self._device), describe_model(config, module)
         self.use_kernel(kernel)
-        self._layout = build_layout(self._module, config.buffer_mode)
+        self.layout = build_layout(self._module, config.buffer_mode)
         self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
         self._held = ModuleBuffers.from_module(self._module, config.buffer_mode) if config.brought else None
         self._resident: dict[int, tuple[Tensor, Tensor]] = {}
@@ -138,16 +138,6 @@ class Evaluator:
         if self._config.trained_by == "sequential":  # A pretrained model is slow, and one full-length row is enough.
             return choose_batch_size(measure_forward_bytes(self._module, torch.ones_like(x[:1])), self._sized_for)
         return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
-
-    @property
-    def layout(self) -> Layout:
-        """The layout of the whole model."""
-        return self._layout
-
-    @property
-    def metrics(self) -> tuple[TaskMetric, ...]:
-        """The task's metrics."""
-        return self._metrics
 
     def try_out(self) -> None:
         """Check on two test examples that the loss can compare the model's outputs with the targets.
@@ -196,7 +186,7 @@ class Evaluator:
         for (loss, counted), _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
             total, weight = total + loss, weight + counted
         found = {"loss": total / weight if weight else float("nan")}
-        for place, metric in enumerate(self._metrics):
+        for place, metric in enumerate(self.metrics):
             found[metric.name] = metric.value(reduce(metric.add, (measured[place] for _, measured in batches)))
         return found
 
@@ -248,7 +238,7 @@ class Evaluator:
                 cuts = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
                 for first, last in pairwise(cuts):
                     read = self._loss.read(output[first:last], y[first:last])
-                    found.append((int(owners[first]), self._metrics[0].measure(*read)))
+                    found.append((int(owners[first]), self.metrics[0].measure(*read)))
             return ChunkResults(found, check and independent())
 
     def get_fine_tuning_trainer(self, work: LocalWork) -> Trainer:
@@ -271,7 +261,7 @@ class Evaluator:
                 counted = self._loss.counted(y).double()
                 losses.append(torch.stack([(self._loss.of(output, y).double() * counted).sum(), counted.sum()]))
                 read = self._loss.read(output, y)
-                measured.append([metric.measure(*read) for metric in self._metrics])
+                measured.append([metric.measure(*read) for metric in self.metrics])
                 is_large = x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
                 del x, output, read  # Free large images and logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
@@ -301,7 +291,7 @@ class Evaluator:
             if self._custom:
                 generators.seed_from_key(key, self._device)
             flat = as_readonly_tensor(self.arrays.put_cached("model", params), self._device)
-            *parts, buffers = torch.split(flat, [*self._layout.sizes, len(flat) - self._layout.size])
+            *parts, buffers = torch.split(flat, [*self.layout.sizes, len(flat) - self.layout.size])
             if self._held is not None:
                 self._held.load(buffers)
             for weight, part in zip(list_trainable(self._module), parts, strict=True):

@@ -61,15 +61,11 @@ class ClientHooks:
             shifts = [part.shift for part in parts if part.shift is not None]
             starts = [part.start for part in parts if part.start is not None]
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
-            shift = (
-                None if not shifts else _cast_to_float32(shifts[0] if len(shifts) == 1 else sum(shifts[1:], shifts[0]))
-            )
+            shift = _cast_to_float32(sum(shifts[1:], shifts[0])) if shifts else None
             start = _cast_to_float32(starts[0]) if starts else None
             pace = next((part.pace for part in parts if part.pace is not None), None)
-            if (
-                pace is not None and (last := gpu_tensor(pace.last)) is not None
-            ):  # `AdaptiveRates` passes it to PyTorch.
-                pace = replace(pace, last=cast(Array, last))
+            if pace is not None and (last := gpu_tensor(pace.last)) is not None:
+                pace = replace(pace, last=cast(Array, last))  # On a GPU, `AdaptiveRates` needs a tensor.
             relative = any(part.relative for part in parts)
             return Given(shift, start, task.order.pull, task.order.rate, pace=pace, relative=relative)
 

@@ -195,17 +195,11 @@ class Memory:
 
     def snapshot(self) -> dict[str, Array]:
         """Return the committed and the pending rows as NumPy arrays, for `load_snapshot`."""
-        (ids, slots), (pending_ids, pending_slots) = (
-            _sort_clients_and_slots(self._known),
-            _sort_clients_and_slots(self._pending),
-        )
-        return {
-            "round": np.array([self._round], np.int64),
-            "ids": ids,
-            "rows": np.asarray(self._copy_rows(slots)).view(self._format.saved_kind),
-            "pending_ids": pending_ids,
-            "pending_rows": np.asarray(self._copy_rows(pending_slots)).view(self._format.saved_kind),
-        }
+        arrays: dict[str, Array] = {"round": np.array([self._round], np.int64)}
+        for prefix, slot_of in (("", self._known), ("pending_", self._pending)):
+            arrays[f"{prefix}ids"], slots = _sort_clients_and_slots(slot_of)
+            arrays[f"{prefix}rows"] = np.asarray(self._copy_rows(slots)).view(self._format.saved_kind)
+        return arrays
 
     def load_snapshot(self, snapshot: Mapping[str, Array]) -> None:
         """Replace all rows by those of a `snapshot`."""

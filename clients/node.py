@@ -16,7 +16,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.client_evaluation import build_fine_tuning_config, compute_trained_models
+from fedsim.clients.client_evaluation import (
+    LAST_SEEN,
+    build_fine_tuning_config,
+    compute_trained_models,
+    score_own_models,
+)
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import Faults, UpdateDelivery
@@ -30,7 +35,6 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.paused import PausedEntries
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal.trainer import PersonalTrainer
-from fedsim.clients.personal_evaluation import LAST_SEEN, score_own_models
 from fedsim.clients.sketch import RandomProjection
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
@@ -128,7 +132,9 @@ class Node:
             task.round,
             timeout_s=self.timeout_s,
             struck=task.struck,
-            **self._build_training_inputs(task, task.clients),
+            foreign=None if self.states is None else CustomWorkInputs(self.states.open(task.round), task.order.shared),
+            given=self._make_input_builder(task),
+            buffers=self._read_buffers(task.clients, task.params) if BUFFERS in self.memories else None,
         )
         return StartedTask(self, task, delivery, perf_counter() - began)
 
@@ -177,17 +183,12 @@ class Node:
         self._sending = None
         task = replace(turn.task, clients=clients, sums={}, order=Order(turn.task.order.shared, silent=True))
         hooked = any(half.trains_offline for half in self.halves.parts)
-        given = (
-            self._make_input_builder(task)
-            if hooked
-            else lambda some: replace(PLAIN, taken=self._count_past_deliveries(some))
-        )
         delivery = replace(
             turn.delivery,
             clients=clients,
             faults=None,
             struck=(),
-            given=given if hooked or TAKEN in self.memories else None,
+            given=self._make_input_builder(task) if hooked else self._add_round_counts(None),
             buffers=self._read_buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
         with_hooks = partial(self._add, replace(task, everyone=None), {}, [])
@@ -195,8 +196,7 @@ class Node:
 
     def train_single_client(self, task: Task, client: int) -> None:
         """Train one client of a task and discard the result, to find out whether it crashes its host."""
-        task, one = self._open(task), np.array([client])
-        for _ in self.trainer.train_lanes(task.params, one, task.round, **self._build_training_inputs(task, one)):
+        for _ in self.begin_task(task).delivery.train_unchecked(np.array([client])):
             continue
 
     def probe(
@@ -207,10 +207,11 @@ class Node:
         Both have shape (len(clients), width); a client without a memory has a row of zeros. `order` is what the server
         would send to these clients with the model. Nothing is stored.
         """
-        task, sketch = self._open(Task(round, params, clients, {}, order=order)), sketch.to_device(self.device)
+        delivery = self.begin_task(Task(round, params, clients, {}, order=order)).delivery
+        sketch = sketch.to_device(self.device)
         fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
         first = 0
-        for lane in self.trainer.train_lanes(task.params, clients, round, **self._build_training_inputs(task, clients)):
+        for lane in delivery.train_unchecked(clients):
             fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
             first += len(lane.clients)
         if self.memory is not None:
@@ -308,8 +309,8 @@ class Node:
     def get_sibling(self, index: int) -> Node:
         """Return another node on the same host. This is only possible if the clients store nothing."""
         assert not self.memories, "a node with memories exists only once"
-        shared: dict[str, Any] = {"halves": self.halves.parts, "uplink": self._uplink, "device": self.device}
-        return Node(index, self.trainer, None, self.faults, self.timeout_s, **shared, lora=self._lora)
+        common = self.trainer, None, self.faults, self.timeout_s, self.halves.parts
+        return Node(index, *common, uplink=self._uplink, device=self.device, lora=self._lora)
 
     def deltas(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
         """Return random projections (C, s) of the clients' updates in `round`, for clustering. Nothing is stored.
@@ -321,13 +322,9 @@ class Node:
         def take(lane: LaneResult) -> None:
             found[np.searchsorted(clients, lane.clients)] = sketch.apply(lane.deltas)
 
-        plain = (
-            None
-            if TAKEN not in self.memories
-            else lambda clients: replace(PLAIN, taken=self._count_past_deliveries(clients))
-        )
-        turn = self.begin_task(Task(round, params, clients, {}))
-        replace(turn.delivery, faults=None, given=plain).run(take)  # Faults are injected into real rounds only.
+        delivery = self.begin_task(Task(round, params, clients, {})).delivery
+        # Faults are injected into real rounds only.
+        replace(delivery, faults=None, given=self._add_round_counts(None)).run(take)
         return found
 
     def losses(self, models: Parameters, clients: Ids) -> Vector:
@@ -355,13 +352,9 @@ class Node:
 
     def _list_stores(self) -> list[tuple[Memory | ClientStateStore, str]]:
         """Return every store of client state, each with the prefix of its checkpoint file names."""
-        stores: list[tuple[Memory | ClientStateStore, str]] = [
-            (one, self._build_file_stem(name)) for name, one in self.memories.items()
-        ]
-        return stores if self.states is None else [*stores, (self.states, self._build_file_stem(DELTA))]
-
-    def _build_file_stem(self, name: str) -> str:
-        return f"node-{self.index}" if name == DELTA else f"node-{self.index}.{name}"
+        stem = f"node-{self.index}"
+        memories = [(memory, stem if name == DELTA else f"{stem}.{name}") for name, memory in self.memories.items()]
+        return [*memories] if self.states is None else [*memories, (self.states, stem)]
 
     def _open(self, task: Task) -> Task:
         """Open the memories for the task's round, and return the task with the server's vectors on the device."""
@@ -385,17 +378,6 @@ class Node:
         """Return the round in which the server receives a task's updates."""
         return task.round
 
-    def _build_training_inputs(self, task: Task, clients: Ids) -> dict[str, Any]:
-        """Return the keyword arguments of `Trainer.train_lanes` for some clients of a task; none for plain training."""
-        inputs: dict[str, Any] = {}
-        if BUFFERS in self.memories:
-            inputs["buffers"] = self._read_buffers(clients, task.params)
-        if self.halves.there or task.order is not NOTHING or TAKEN in self.memories:
-            inputs["given"] = self._make_input_builder(task)
-        if self.states is not None:
-            inputs["foreign"] = CustomWorkInputs(self.states.open(task.round), task.order.shared)
-        return inputs
-
     def _read_buffers(self, clients: Ids, params: Parameters) -> Rows:
         """Return the clients' stored buffers (C, b). A client without any starts from the module's initial ones."""
         rows = np.tile(self.trainer.create_initial_model()[self.trainer.layout.size :], (len(clients), 1))
@@ -408,12 +390,14 @@ class Node:
 
     def _make_input_builder(self, task: Task) -> Callable[[Ids], Given] | None:
         """Return a function from a lane's clients to their training inputs besides the model, if there are any."""
-        hooks = self.halves.make_input_builder(task)
+        needs_hooks = self.halves.there or task.order is not NOTHING
+        return self._add_round_counts(self.halves.make_input_builder(task) if needs_hooks else None)
+
+    def _add_round_counts(self, build: Callable[[Ids], Given] | None) -> Callable[[Ids], Given] | None:
+        """Extend a builder of training inputs with each client's number of past rounds, for `client.carry_batches`."""
         if TAKEN not in self.memories:
-            return hooks
-        return lambda clients: replace(
-            PLAIN if hooks is None else hooks(clients), taken=self._count_past_deliveries(clients)
-        )
+            return build
+        return lambda ids: replace(PLAIN if build is None else build(ids), taken=self._count_past_deliveries(ids))
 
     def _count_past_deliveries(self, clients: Ids) -> Ids:
         """Return the number of earlier rounds in which each client delivered, (C,)."""

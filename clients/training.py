@@ -43,7 +43,7 @@ from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import find_paused_tensors
 from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import evaluation_mode
+from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import build, build_layout, flatten_module
 from fedsim.models.modules.checkpointing import enable_checkpointing
 from fedsim.models.modules.fisher import compute_fisher_information
@@ -96,14 +96,14 @@ class Trainer:
             raise ScenarioError("model.name: the model `point` and `dataset: quadratic` can only be used together")
         check_image_shape(work.augment, data.input_shape)
         self.fingerprint = pin_numerics(device)
-        self._config, self._work, self._data, self._seed = config, work, data, seed
+        self._config, self.work, self._data, self._seed = config, work, data, seed
         self._device = torch.device(device)
         self._counts = data.num_examples
         targets = Targets.of(data)
         self._loss = usual_loss(targets) if loss is None else loss
         self._outputs = self._loss.outputs(targets)
         self._tokens = targets.integers
-        self.module = module = self._build()
+        self.module = module = self.create_module()
         self.layout: Layout = build_layout(module, config.buffer_mode)
         self.segments = Segments(self.layout)
         """The roles of the model's tensors. All are shared, except in a `PersonalTrainer`."""
@@ -116,53 +116,32 @@ class Trainer:
         self._lora = find_lora(config)
         self.frozen_factors = {} if self._lora is None else read_frozen_factors(module)
         """The LoRA factors that never train, by name."""
-        custom = config.brought or self._loss.brought
         # Custom training may write into frozen parameters, which must not reach the other modules of this process.
         base = share_frozen(module, self._device) if foreign is None else share_frozen(module, writable=True)
-        if custom or foreign is not None:
+        if config.brought or self._loss.brought or foreign is not None:
             move_module(module, self._device)
         if work.gradient_checkpointing:
             enable_checkpointing(module)
         self._full_batch_trainer: Trainer | None = None
         self._examples: Source | None = None
         self._fisher_module: torch.nn.Module | None = None
-        brought = config.brought or foreign is not None
-        mode, lent = config.buffer_mode, foreign is not None
-        whole = (
-            VectorizedModule(module, self.layout, mode, self._device, self._loss, lent=lent, base=base)
-            if brought
-            else None
-        )
-        self._loaded = whole
-        self._held = whole.held if whole is not None and any(True for _ in module.buffers()) else None
-        self.plan: KernelChoice
-        self._kernel: Kernel
-        self._found: ModuleCheckResult | None = None
-        if foreign is not None and whole is not None:
-            self.plan = KernelChoice("foreign", 1, foreign.describe())
-            self._kernel = CustomKernel(foreign.open(whole, data, work, seed))
-        else:
-            # The trial and the kernel check cost several training steps of a large model, on every host.
-            known = config.trained_by == "sequential" and not self._loss.brought
-            sample = self._sample() if custom and not known else None
-            found = None if sample is None else check_module(config, module, *sample, self._loss, self._outputs)
-            self._found = found = ModuleCheckResult("sequential", "the model is pretrained") if known else found
-            self.plan = choose_kernel(
-                config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
+        self._loaded: VectorizedModule | None = None
+        self._held: ModuleBuffers | None = None
+        if config.brought or foreign is not None:
+            self._loaded = VectorizedModule(
+                module, self.layout, config.buffer_mode, self._device, self._loss, lent=foreign is not None, base=base
             )
-            if self._device.type == "cpu" and not targets.integers:
-                self.plan = tune(self.plan, work, module, data.input_shape, self._loss)
-            make = partial(self._build_kernel, module, found)
-            if sample is not None and self.plan.kernel != "quadratic":
-                self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm_choice(self.plan)
-            self._kernel = make(self.plan, data, work)
-        alone = self.plan.is_sequential
-        # The sequential kernel's results do not depend on the group size, so only memory limits it.
-        self.group = (
-            count_fitting(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
-            if alone
-            else self.plan.lane
-        )
+            self._held = self._loaded.held if any(True for _ in module.buffers()) else None
+        self._found: ModuleCheckResult | None = None
+        if foreign is not None and self._loaded is not None:
+            self.plan = KernelChoice(CustomKernel.name, 1, foreign.describe())
+            self._kernel: Kernel = CustomKernel(foreign.open(self._loaded, data, work, seed))
+        else:
+            self.plan = self._select_kernel()
+            self._kernel = self._build_kernel(self.plan, data, work)
+        # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
+        fitting = count_fitting(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
+        self.group = fitting if self.plan.is_sequential else self.plan.lane
         plain = self._held is None and not find_paused_tensors(self._lora, self.layout, 1)
         self.cutter = LaneSplitter(self._kernel, self.group, work.clip_update) if plain else None
         """Splits clients into lanes that can be batched with those of other nodes.
@@ -170,10 +149,27 @@ class Trainer:
         It is None if the model has buffers or paused tensors, which need `train_lanes`.
         """
 
-    def _build(self, *numbers: int) -> torch.nn.Module:
+    def create_module(self, *numbers: int) -> torch.nn.Module:
         """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
         shape, fields = self._data.input_shape, find_fields(self._data)
         return build(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
+
+    def _select_kernel(self) -> KernelChoice:
+        """Choose how to run local training. A custom model or loss is first tested on a few examples."""
+        config, module, loss, shape, sample = self._config, self.module, self._loss, self._data.input_shape, None
+        if config.trained_by == "sequential" and not loss.brought:
+            # The tests would cost several training steps of a large model, on every host.
+            self._found = ModuleCheckResult("sequential", "the model is pretrained")
+        elif config.brought or loss.brought:
+            sample = self._sample()
+            self._found = check_module(config, module, *sample, loss, self._outputs)
+        device = str(self._device)
+        choice = choose_kernel(config, self.work, module, shape, device, loss, tokens=self._tokens, found=self._found)
+        if self._device.type == "cpu" and not self._tokens:
+            choice = tune(choice, self.work, module, shape, loss)
+        if sample is None or choice.kernel == "quadratic":
+            return choice
+        return KernelCheck(module, loss, self._held, *sample, self._seed, self._build_kernel).confirm_choice(choice)
 
     def _sample(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data."""
@@ -183,17 +179,11 @@ class Trainer:
         found = create_source(self._data, self._device).rows(np.array([client]), positions[None])
         return found[0][0], found[1][0]
 
-    def _build_kernel(
-        self,
-        module: torch.nn.Module,
-        found: ModuleCheckResult | None,
-        choice: KernelChoice,
-        data: ClientData,
-        work: LocalWork,
-    ) -> Kernel:
+    def _build_kernel(self, choice: KernelChoice, data: ClientData, work: LocalWork) -> Kernel:
         """Build the chosen kernel. `found` is the result of testing a custom model or loss on a few examples."""
         if isinstance(data, QuadraticData):
             return QuadraticKernel(data, work, self._seed)
+        module, found = self.module, self._found
         common = (self.layout, data, work, self._seed, self._device)
         few, unused = ((), frozenset[int]()) if found is None else (found.resting, found.unused)
         if choice.chain is not None and not choice.is_sequential:
@@ -218,13 +208,14 @@ class Trainer:
         """Return a trainer for the same module and lanes, with other settings and another seed for its batches."""
         assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
         other = copy(self)
-        other._work, other._seed, other.cutter = work, seed, None
-        other._kernel = other._build_kernel(self.module, self._found, self.plan, self._data, work)
+        other.work, other._seed, other.cutter = work, seed, None
+        other._kernel = other._build_kernel(self.plan, self._data, work)
         return other
 
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
-        return f"{self.plan.kernel}, {self.plan.lane} clients a lane on {self._device} ({self.plan.reason})"
+        clients = "one client" if self.plan.lane == 1 else f"up to {self.plan.lane} clients"
+        return f"{self.plan.kernel}, trains {clients} at a time on {self._device} ({self.plan.reason})"
 
     def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial model (d + b,). `numbers` extend the seed, so that gossip clients start differently."""
@@ -236,7 +227,7 @@ class Trainer:
         buffers = self._own[self.layout.size :]
         # A module that initializes itself is built again for each gossip client, so that they start differently.
         if drawn is None and numbers and self._config.start_file is None:
-            drawn = flatten_module(self._build(*numbers), self._config.buffer_mode)[: self.layout.size]
+            drawn = flatten_module(self.create_module(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._own.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def complete(self, params: Parameters) -> Parameters:
@@ -256,15 +247,10 @@ class Trainer:
         return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
 
     @property
-    def work(self) -> LocalWork:
-        """The settings of local training."""
-        return self._work
-
-    @property
     def personal_names(self) -> tuple[str, ...]:
         """The tensors in which `client_models` can differ from the server's model, in the order of the whole layout."""
         buffers = self.segments.whole.buffers
-        if self._work.work.personalizes:  # Custom work may change any of them.
+        if self.work.work.personalizes:  # Custom work may change any of them.
             return self.segments.whole.names + buffers.writable_names
         return buffers.writable_names if buffers.local else ()
 
@@ -292,10 +278,6 @@ class Trainer:
         self._loaded.load(params)
         return self._loaded.copy_state_dict(frozen=self._config.saves_frozen_tensors)
 
-    def create_module(self) -> torch.nn.Module:
-        """Return a new module with the initial weights, which the caller may modify."""
-        return self._build()
-
     @property
     def example_flops(self) -> float:
         """The forward FLOPs per example in layers with weights. For a custom module, all layers count as linear."""
@@ -305,11 +287,11 @@ class Trainer:
             return estimate_pretrained_flops(self.module, shape[0] if len(shape) == 1 else None)
         if self._config.brought or self._config.trained_by == "quadratic":
             return 2.0 * self.layout.size
-        return forward_flops(self._build(), self._data.input_shape, tokens=self._tokens)
+        return forward_flops(self.create_module(), self._data.input_shape, tokens=self._tokens)
 
     def get_learning_rate(self, round: int) -> float:
         """Return the learning rate of a round's first local step."""
-        return self._work.rate(round)
+        return self.work.rate(round)
 
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return the gradient (C, d) of each client's objective over all its examples.
@@ -342,15 +324,15 @@ class Trainer:
     def _full_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
         """Take one full-batch step with learning rate 1 for each client."""
         if self._full_batch_trainer is None:
-            examples, decay = max(1, int(self._counts.max(initial=1))), self._work.weight_decay
+            examples, decay = max(1, int(self._counts.max(initial=1))), self.work.weight_decay
             work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
-            if self._work.memory_option is not None:  # All examples at once would not fit.
-                size, recompute = self._work.batch_size, self._work.gradient_checkpointing
+            if self.work.memory_option is not None:  # All examples at once would not fit.
+                size, recompute = self.work.batch_size, self.work.gradient_checkpointing
                 work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
             untuned = self.plan.kernel not in TUNED_KERNELS
-            work = replace(work, began_in_old_release=self._work.began_in_old_release, untuned_convolutions=untuned)
+            work = replace(work, began_in_old_release=self.work.began_in_old_release, untuned_convolutions=untuned)
             if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
-                work = replace(work, lane_bytes=self._work.lane_bytes)
+                work = replace(work, lane_bytes=self.work.lane_bytes)
             # The exact objective has no gradient noise.
             data = replace(self._data, noise=0.0) if isinstance(self._data, QuadraticData) else self._data
             self._full_batch_trainer = Trainer(self._config, work, data, self._seed, str(self._device), self._loss)
@@ -366,7 +348,7 @@ class Trainer:
         if isinstance(self._data, QuadraticData):
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
         if self._fisher_module is None:
-            self._fisher_module = self._build().eval()
+            self._fisher_module = self.create_module().eval()
             share_frozen(self._fisher_module, self._device)
             self._fisher_module.to(self._device)
         found = np.zeros(deltas.shape, np.float32, like=deltas)
@@ -386,7 +368,7 @@ class Trainer:
         Without momentum this is the sum of the learning rates. Momentum makes it larger, because each gradient also
         contributes to later steps.
         """
-        work = self._work
+        work = self.work
         if not (work.rate_by_step or work.momentum):
             return steps * np.float64(work.rate(round))
         ways, velocity = [0.0], 0.0  # ways[k] is the distance after k steps.
@@ -400,20 +382,20 @@ class Trainer:
     @property
     def mixes_rounds(self) -> bool:
         """Whether one lane can hold clients that train for different rounds. `Given.draws` then lists these rounds."""
-        work, kernel = self._work, self._kernel
+        work, kernel = self.work, self._kernel
         plain = isinstance(kernel, LaneKernel) and not work.augment and not has_random_examples(kernel.source)
         return work.constant_rate and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
     def carries(self) -> bool:
         """Whether each client continues its shuffled pass across rounds (`client.carry_batches`); see `Given.taken`."""
-        return self._work.carry_batches
+        return self.work.carry_batches
 
     def predict_cost(self, clients: Ids) -> npt.NDArray[np.int64]:
         """Return the predicted cost of each client's round (C,): the number of examples that it processes."""
         if isinstance(self._data, QuadraticData):
-            return np.full(len(clients), self._work.local_steps or self._work.epochs or 1, np.int64)
-        return batches.count_processed_examples(self._work, self._counts[clients])
+            return np.full(len(clients), self.work.local_steps or self.work.epochs or 1, np.int64)
+        return batches.count_processed_examples(self.work, self._counts[clients])
 
     def train_lanes(
         self,
@@ -454,7 +436,7 @@ class Trainer:
                 starts = self._join_buffers(starts, buffers[lane])
             before = None if kept is None else kept[lane]
             try:
-                result = self.train_lane(starts, clients[lane], round, before, beside, foreign)
+                result = self.train(starts, clients[lane], round, before, beside, foreign)
             except torch.OutOfMemoryError as error:
                 raise CapacityError(self._out_of_memory_message(min(self.plan.lane, len(clients)))) from error
             except (MemoryError, RuntimeError) as error:
@@ -464,8 +446,8 @@ class Trainer:
             if beside.start is not None and not beside.relative:
                 # Add in place. `+=` would also assign to the field, which is frozen.
                 result.deltas.__iadd__(beside.start - common[..., : self.layout.size])
-            if self._work.clip_update is not None:
-                clip_rows(result.deltas, self._work.clip_update)
+            if self.work.clip_update is not None:
+                clip_rows(result.deltas, self.work.clip_update)
             yield result
 
     def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
@@ -475,26 +457,26 @@ class Trainer:
         parts = (params, self.layout.size), (buffers, buffers.shape[-1])
         return np.concatenate([np.broadcast_to(part, (count, width)) for part, width in parts], axis=1)
 
-    def train_lane(
+    def train(
         self,
-        starts: Parameters,
+        params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None,
-        given: Given,
-        foreign: CustomWorkInputs | None,
+        kept: npt.NDArray[np.float32] | None = None,
+        given: Given = PLAIN,
+        foreign: CustomWorkInputs | None = None,
     ) -> LaneResult:
         """Train one lane from `starts` (d + b,) or (C, d + b), and return its unclipped updates; see `train_lanes`."""
         if paused := find_paused_tensors(self._lora, self.layout, round):
             given = replace(given, frozen=given.frozen | paused)
         if isinstance(self._kernel, CustomKernel):
-            return self._kernel.train(starts, clients, round, kept, given, foreign)
+            return self._kernel.train(params, clients, round, kept, given, foreign)
         # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
         if self._held is None or self.plan.is_sequential:
-            return self._kernel.train(starts, clients, round, kept, given)
-        rows = np.broadcast_to(starts[..., self.layout.size :], (len(clients), self._held.size))
+            return self._kernel.train(params, clients, round, kept, given)
+        rows = np.broadcast_to(params[..., self.layout.size :], (len(clients), self._held.size))
         self._held.load(copy_to_tensor(rows[0], self._device))  # Constant buffers are the same for all clients.
-        result = self._kernel.train(starts[..., : self.layout.size], clients, round, kept, given)
+        result = self._kernel.train(params[..., : self.layout.size], clients, round, kept, given)
         return replace(result, buffers=rows)
 
     def _out_of_memory_message(self, lane: int) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -46,19 +46,16 @@ def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
         )
 
 
-def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], None]]]:
+def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]:
     """Return a getter and a setter for each process-wide setting that is checked, by name."""
     import torch
 
     return {
         "the working folder": (os.getcwd, os.chdir),
-        "numpy's error state": (np.geterr, lambda kept: _discard_value(np.seterr(**kept))),
+        "numpy's error state": (np.geterr, lambda state: np.seterr(**state)),
         "torch's default dtype": (torch.get_default_dtype, torch.set_default_dtype),
         "torch's default device": (lambda: str(torch.get_default_device()), torch.set_default_device),
-        "whether torch keeps gradients": (
-            torch.is_grad_enabled,
-            lambda kept: _discard_value(torch.set_grad_enabled(kept)),
-        ),
+        "torch's gradient mode": (torch.is_grad_enabled, torch.set_grad_enabled),
         "torch's number of threads": (torch.get_num_threads, torch.set_num_threads),
         "torch's deterministic algorithms": (
             torch.are_deterministic_algorithms_enabled,
@@ -67,17 +64,8 @@ def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], No
     }
 
 
-def _discard_value(_: object) -> None:
-    """Discard a value, so that a lambda returns None."""
-
-
 def _hash_state(owner: Any) -> dict[str, bytes]:
     """Hash the attributes of `owner` and the global variables of its files. The keys are the names shown in errors."""
-    return {
-        f"self.{name}": one for name, one in fingerprint_state(_collect_attributes(owner)).items()
-    } | hash_module_variables(owner)
-
-
-def _collect_attributes(owner: Any) -> Mapping[str, Any]:
-    shared = {name: value for name, value in vars(type(owner)).items() if not name.startswith("__")}
-    return shared | getattr(owner, "__dict__", {})
+    class_attributes = {name: value for name, value in vars(type(owner)).items() if not name.startswith("__")}
+    hashes = fingerprint_state(class_attributes | getattr(owner, "__dict__", {}))
+    return {f"self.{name}": digest for name, digest in hashes.items()} | hash_module_variables(owner)

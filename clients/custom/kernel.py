@@ -80,7 +80,7 @@ class CustomWorkFactory(Protocol):
 class CustomKernel:
     """The kernel that trains clients one at a time with custom training code (`client.work` or `client.app`)."""
 
-    name = "foreign"
+    name = "custom"
 
     def __init__(self, work: CustomWork) -> None:
         self._work = work

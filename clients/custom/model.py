@@ -158,12 +158,17 @@ class VectorizedModule:
         ------
         PluginNonFiniteError : an entry is not finite. The message gives the tensor and index of the first one.
         """
-        bad = np.flatnonzero(~np.isfinite(delta))
-        if len(bad):
-            offsets = self.layout.offsets
-            tensor = int(np.searchsorted(offsets, bad[0], side="right")) - 1
-            raise PluginNonFiniteError(
-                f"{where}: returned an update in which {len(bad)} of {len(delta)} numbers are not finite; the first "
-                f"is in {self.layout.names[tensor]} at index {bad[0] - offsets[tensor]}"
-            )
+        if not np.isfinite(delta).all():
+            raise PluginNonFiniteError(f"{where}: {describe_nonfinite_entries(self.layout, delta)}")
         return delta
+
+
+def describe_nonfinite_entries(layout: Layout, update: npt.NDArray[np.float32]) -> str:
+    """Return a message that says how many entries of a client's update are NaN or infinite, and where the first is."""
+    names, offsets = layout.names + layout.buffers.names, np.cumsum((0, *layout.sizes, *layout.buffers.sizes))
+    invalid = np.flatnonzero(~np.isfinite(update))
+    tensor = int(np.searchsorted(offsets, invalid[0], side="right")) - 1
+    return (
+        f"{len(invalid)} of {len(update)} entries of the update are not finite; the first is in {names[tensor]} at "
+        f"index {invalid[0] - offsets[tensor]}"
+    )

@@ -98,9 +98,8 @@ class ClientBatches:
         with torch.no_grad():
             self._model.write_parameters(params)
             output = self._model.module(x)
-            if isinstance(
-                self._source, _QuadraticSource
-            ):  # y holds the curvatures, and the output is the squared distance.
+            if isinstance(self._source, _QuadraticSource):
+                # y holds the curvatures, and the output is the squared distance.
                 return float((0.5 * y * output).mean())
             assert self._model.loss is not None, "a run has a loss"
             return float(self._model.loss.mean(output, y))
@@ -144,11 +143,11 @@ class _LoadedWork:
     ) -> None:
         self._codec, self._recorded = codec, recorded
         self._made, self._model, self._work, self._seed = made, model, work, seed
-        self._source: Source = (
-            _QuadraticSource(data, model.device)
-            if isinstance(data, QuadraticData)
-            else create_source(data, model.device)
-        )
+        self._source: Source
+        if isinstance(data, QuadraticData):
+            self._source = _QuadraticSource(data, model.device)
+        else:
+            self._source = create_source(data, model.device)
         self._where = locate_definition(made.train)
         self._optional = find_optional_arguments(made.train)
 

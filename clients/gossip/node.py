@@ -73,6 +73,7 @@ class ModelSum:
 
 
 Published = Mapping[int, PublishedModels]
+_ModelWithMoments = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 
 
 @dataclass
@@ -207,7 +208,9 @@ class PeerNode:
         merged = merge(made, out, tensors, correct=self.plan.correct)
         self._prune_inbox(round, rows)
         for sender, uses in zip(*(part.tolist() for part in kept), strict=True):
-            self.inbox[round, sender] = self._store_sender_model(sender, uses, published)
+            # Copy the rows, because a view would keep all models of the sender's node in memory.
+            model, means, variances = (row.copy() for row in self._find_published_model(sender, published))
+            self.inbox[round, sender] = _StoredModel(model, means, variances, uses)
         places = self._find_indices(rows.clients)
         layout = self.trainer.layout
         if layout.buffers.local:
@@ -233,21 +236,16 @@ class PeerNode:
 
     def _collect_merge_inputs(self, round: int, rows: MixingRows, k: int, published: Published) -> MergeInputs:
         entries = slice(rows.starts[k], rows.starts[k + 1])
-        found = [
+        received = [
             self._find_sender_model(round, int(rows.clients[k]), sender, sent, published)
             for sender, sent in zip(rows.senders[entries].tolist(), rows.sent[entries].tolist(), strict=True)
         ]
-        return MergeInputs(
-            [model for model, _, _ in found],
-            np.array([means for _, means, _ in found]),
-            np.array([variances for _, _, variances in found]),
-            rows.weights[entries],
-            rows.targets[entries],
-        )
+        models, means, variances = zip(*received, strict=True)
+        return MergeInputs(models, np.array(means), np.array(variances), rows.weights[entries], rows.targets[entries])
 
     def _find_sender_model(
         self, round: int, client: int, sender: int, sent: int, published: Published
-    ) -> tuple[Models, npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    ) -> _ModelWithMoments:
         """Return a sender's model with its tensors' means and variances.
 
         The model is the client's own, one published in this round, or one stored in the inbox.
@@ -256,17 +254,14 @@ class PeerNode:
             place = sender // self.plan.num_nodes
             return self.models[place], self.moments.means[place], self.moments.variances[place]
         if sent == round:
-            offer = published[sender % self.plan.num_nodes]
-            place = int(np.searchsorted(offer.clients, sender))
-            return offer.models[place], offer.means[place], offer.variances[place]
+            return self._find_published_model(sender, published)
         waiting = self.inbox[sent, sender]
         return waiting.model, waiting.means, waiting.variances
 
-    def _store_sender_model(self, sender: int, uses: int, published: Published) -> _StoredModel:
+    def _find_published_model(self, sender: int, published: Published) -> _ModelWithMoments:
         offer = published[sender % self.plan.num_nodes]
         place = int(np.searchsorted(offer.clients, sender))
-        # Copy the row, because a view would keep the sender's whole publication in memory.
-        return _StoredModel(offer.models[place].copy(), offer.means[place].copy(), offer.variances[place].copy(), uses)
+        return offer.models[place], offer.means[place], offer.variances[place]
 
     def _prune_inbox(self, round: int, rows: MixingRows) -> None:
         """Remove the models from the inbox that no later merge needs."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -53,20 +53,13 @@ class LaneResult:
 
     def at(self, places: npt.NDArray[np.int64] | slice) -> LaneResult:
         """Return a copy of the rows at `places`, or views of a slice of rows."""
-        rows = np.arange(len(self.clients))[places]
-        return LaneResult(
-            self.clients[places],
-            self.deltas[places],
-            self.losses[places],
-            self.steps[places],
-            self.examples[places],
-            None if self.kept is None else self.kept[places],
-            None if self.buffers is None else self.buffers[places],
-            None if self.states is None else tuple(self.states[place] for place in rows),
-            None if self.metrics is None else tuple(self.metrics[place] for place in rows),
-            None if self.scalars is None else tuple(self.scalars[place] for place in rows),
-            personal=None if self.personal is None else self.personal[places],
-        )
+
+        def select(values: Any) -> Any:
+            if isinstance(values, tuple):
+                return tuple(values[row] for row in np.arange(len(values))[places])
+            return None if values is None else values[places]
+
+        return LaneResult(*(select(getattr(self, name)) for name in self.__dataclass_fields__))
 
 
 class Kernel(Protocol):

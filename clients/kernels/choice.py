@@ -92,7 +92,7 @@ def choose_kernel(
         return KernelChoice("sequential", 1, found.reason)
     name, note = config.trained_by if found is None else found.kernel, ""
     if name == "stack" and not loss.stacked:
-        name, note = "vmap", f"; linear layers by vmap: {loss.kind} has no hand-written derivative"
+        name, note = "vmap", f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
     if kind == "cpu" and (config.convolves or (config.brought and has_convolutions(module))):
@@ -105,7 +105,7 @@ def choose_kernel(
             each, passing // TRANSIENT_FACTOR if kind == "cpu" else _estimate_peak_bytes(work, size, 0) + passing
         )
     return KernelChoice(
-        name, count_fitting(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}"
+        name, count_fitting(budget, each), f"each client needs {each} bytes, and client.lane_bytes is {budget}{note}"
     )
 
 

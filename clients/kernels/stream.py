@@ -178,11 +178,17 @@ class LaneResults:
         lane = self._lanes[first]
         if isinstance(lane.kernel, CompositeKernel) and not lane.is_full:
             return self._train_composite(first, lane.kernel)
-        if lane.is_full or not can_share_stream(lane.kernel):
+        numbers = [] if lane.is_full or not can_share_stream(lane.kernel) else self._find_joinable_lanes(first)
+        if len(numbers) < 2:
             return {first: lane.train_separately(lane.training_inputs)}
+        results = train_together([self._lanes[number] for number in numbers], self._streams)
+        return dict(zip(numbers, results, strict=True))
+
+    def _find_joinable_lanes(self, first: int) -> list[int]:
+        """Return the numbers of the consecutive client groups (lanes), from `first` on, that can train in one batch."""
+        lane = self._lanes[first]
         size, rows, numbers = len(lane.params), 0, []
-        fitting = WINDOW_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
-        most = max(len(lane.clients), fitting)  # The first lane is trained whatever its size.
+        most = WINDOW_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
             rows += len(lane.clients)
@@ -190,11 +196,7 @@ class LaneResults:
             if len(lane.params) != size or rows > most or lane.is_full or not can_share_stream(lane.kernel):
                 break
             numbers.append(number)
-        if len(numbers) == 1:
-            lane = self._lanes[first]
-            return {first: lane.train_separately(lane.training_inputs)}
-        found = train_together([self._lanes[number] for number in numbers], self._streams)
-        return dict(zip(numbers, found, strict=True))
+        return numbers
 
     def _train_composite(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
         """Train the lane `first`, with as many following lanes of the same kernel `family` as fit into one lane."""
@@ -310,9 +312,8 @@ def _split_into_streams(group: Sequence[_SampledLane]) -> list[list[_SampledLane
 def _draw_batches(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_SampledLane]:
     """Draw the batches of the lanes in `given`. Runs with the same data, seed and round share one draw."""
     groups: dict[Hashable, list[int]] = {}
-    kernels = {
-        number: cast("LaneKernel", lanes[number].kernel) for number in given
-    }  # `can_share_stream` accepts no other kernel.
+    # `can_join_lanes` accepts no other kernel.
+    kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in given}
     for (kernel, round), numbers in groupby(given, lambda number: (kernels[number], lanes[number].round)):
         groups.setdefault((kernel.source.key, kernel.draws, kernel.seed, round), []).extend(numbers)
     found = []

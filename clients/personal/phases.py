@@ -64,14 +64,14 @@ class PhaseTrainers:
         self._trainers: dict[tuple[bool, int | None, int | None, str | None], Trainer] = {}
 
     def train(
-        self, phase: Phase, clients: Ids, round: int, given: Given, foreign: CustomWorkInputs | None
+        self, clients: Ids, round: int, given: Given, foreign: CustomWorkInputs | None, phase: Phase
     ) -> LaneResult:
         """Run a phase for one lane. The result is valid until the next call."""
         given = phase.combine(given, slice(0, len(clients)))
-        return self._get_trainer(phase).train_lane(phase.start, clients, round, None, given, foreign)
+        return self._get_trainer(phase).train(phase.start, clients, round, None, given, foreign)
 
     def train_together(
-        self, phase: Phase, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher
+        self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher, phase: Phase
     ) -> LaneResult:
         """Run a phase for several lanes in one batch, with the same results as for each lane alone."""
         kernel, parts = self._get_trainer(phase).kernel, []

@@ -52,7 +52,7 @@ def create_trainer(
     return PersonalTrainer(whole, method, work.clip_update)
 
 
-class PersonalTrainer(Trainer):
+class PersonalTrainer(Trainer, CompositeKernel):
     """Trains whole models with the trainer `whole`, but exposes only their shared tensors to the rest of fedsim.
 
     `layout` and all vectors in arguments and results cover the shared tensors, unless a method says otherwise. Each
@@ -64,20 +64,22 @@ class PersonalTrainer(Trainer):
     ScenarioError : the method does not fit the model.
     """
 
+    name = "personal"
+
     def __init__(self, whole: Trainer, method: PersonalMethod, clip_update: float | None) -> None:
         vars(self).update(vars(whole))  # The settings and the kernel are those of the whole model.
-        self.whole, self.method, self._work = whole, method, replace(self._work, clip_update=clip_update)
+        self.whole, self.method, self.work = whole, method, replace(self.work, clip_update=clip_update)
         self.segments = find_segments(whole.module, whole.layout, method, self._config.private_patterns)
-        self.layout, self.cutter = self.segments.shared, None
+        self.layout, self.cutter, self.family = self.segments.shared, None, whole
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
-        self._arrays = CPU if self.plan.kernel in ("foreign", "quadratic") else ArrayDevice(self._device)
+        self._arrays = CPU if self.plan.kernel in ("custom", "quadratic") else ArrayDevice(self._device)
         self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "per_node", False) else ()))
         self._frozen = self._arrays.put(self.segments.take(self._initial, "frozen"))
         self._states = StateLayout(method, self.segments, self._initial, self._arrays)
         self.state_size = self._states.size
         self.memory = Memory(self.state_size, device=self._arrays)
-        self._phases = PhaseTrainers(whole, replace(self._work, clip_update=None), self._seed)
+        self._phases = PhaseTrainers(whole, replace(self.work, clip_update=None), self._seed)
         self._plain = replace(PLAIN, private=self.segments.find_indices("private"))
 
     def with_memory(self, memory: Memory) -> PersonalTrainer:
@@ -85,12 +87,9 @@ class PersonalTrainer(Trainer):
         other = copy(self)
         other.memory = memory
         # A custom method may combine rows, so its results could depend on which lanes are joined.
-        if (
-            self.whole.cutter is not None
-            and can_share_stream(self.whole.kernel)
-            and not isinstance(self.method, PluginConfig)
-        ):
-            other.cutter = LaneSplitter(_PersonalKernel(other), self.group, self._work.clip_update)
+        is_builtin = not isinstance(self.method, PluginConfig)
+        if is_builtin and self.whole.cutter is not None and can_share_stream(self.whole.kernel):
+            other.cutter = LaneSplitter(other, self.group, self.work.clip_update)
         return other
 
     def describe(self) -> str:
@@ -162,36 +161,36 @@ class PersonalTrainer(Trainer):
         self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
     ) -> npt.NDArray[np.float32]:
         """Return the shared part of the Fisher information (C, d) at the trained models of a lane."""
-        assert personal is not None, "`train_lane` returns the new states"
+        assert personal is not None, "`train` returns the new states"
         whole = self._assemble(params, self._states.unpack(personal)[PRIVATE])[:, : self.segments.whole.size]
         self.segments.put(whole, "shared", params[: self.layout.size] + deltas)
         origin = np.zeros(self.segments.whole.size, np.float32)
         return self.segments.take(self.whole.compute_fisher(origin, whole, clients), "shared")
 
-    def train_lane(
+    def train(
         self,
-        starts: Parameters,
+        params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None,
-        given: Given,
-        foreign: CustomWorkInputs | None,
+        kept: npt.NDArray[np.float32] | None = None,
+        given: Given = PLAIN,
+        foreign: CustomWorkInputs | None = None,
     ) -> LaneResult:
         """Train one lane with the personalization method. Return the shared updates and the new states."""
         assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
-        run = partial(self._phases.train, clients=clients, round=round, given=self._widen(given), foreign=foreign)
-        return self._apply_method(run, starts, self._read(clients)[0], round)
+        run = partial(self._phases.train, clients, round, self._widen(given), foreign)
+        return self._apply_method(run, params, self._read(clients)[0], round)
 
     def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
         """Train the lanes of several nodes with one call of the method, with the results of each lane alone."""
-        trainers = [cast(_PersonalKernel, lane.kernel).trainer for lane in lanes]
+        trainers = [cast(PersonalTrainer, lane.kernel) for lane in lanes]
         states = np.concatenate([one._read(lane.clients)[0] for one, lane in zip(trainers, lanes, strict=True)])
         each = [lane.params if given.start is None else given.start for lane, given in zip(lanes, givens, strict=True)]
         starts = each[0]
         if any(start is not starts for start in each):
             shapes = [(len(lane.clients), self.layout.total) for lane in lanes]
             starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(each, shapes, strict=True)])
-        run = partial(self._phases.train_together, lanes=lanes, givens=[*map(self._widen, givens)], streams=streams)
+        run = partial(self._phases.train_together, lanes, [*map(self._widen, givens)], streams)
         result = self._apply_method(run, starts, states, lanes[0].round)
         return [result.at(rows) for rows in list_rows(lanes)]
 
@@ -262,27 +261,3 @@ class PersonalTrainer(Trainer):
     def _export(self, rows: Rows) -> Rows:
         """Return an array as the method gets it. A custom method gets a NumPy copy, which it may modify."""
         return np.array(deepcopy(rows)) if isinstance(self.method, PluginConfig) else rows
-
-
-class _PersonalKernel(CompositeKernel):
-    """Lets a node's `PersonalTrainer` train its lanes in one batch with those of the host's other nodes."""
-
-    name = "personal"
-
-    def __init__(self, trainer: PersonalTrainer) -> None:
-        self.trainer, self.family = trainer, trainer.whole
-
-    def train(
-        self,
-        params: Parameters,
-        clients: Ids,
-        round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
-    ) -> LaneResult:
-        """Train one lane with the personalization method, and return its result."""
-        return self.trainer.train_lane(params, clients, round, kept, given, None)
-
-    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
-        """Train several lanes at once, with the same results as for each lane alone."""
-        return self.trainer.train_together(lanes, givens, streams)

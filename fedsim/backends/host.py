@@ -16,6 +16,7 @@ import numpy as np
 
 from fedsim.clients import numerics
 from fedsim.clients.buffered import BufferedNode
+from fedsim.clients.client_evaluation import LAST_SEEN
 from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import Faults, UpdateDelivery
@@ -29,7 +30,6 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, collect_lanes, finish_tasks
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
-from fedsim.clients.personal_evaluation import LAST_SEEN
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
 from fedsim.core import ClientData, ClientHalf, LocalWork, PersonalMethod, Reply, Task
@@ -102,7 +102,7 @@ class Host:
         self.trainer = self._build_trainer(plan.work)
         device, kernel = ArrayDevice(plan.device), self.trainer.plan.kernel
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
-        self.device = CPU if kernel in ("foreign", "quadratic") else device
+        self.device = CPU if kernel in ("custom", "quadratic") else device
         evaluator = cache(
             partial(
                 Evaluator, plan.model, data, None, device, plan.task, plan.seed, plan.evaluation_batch, kernel=kernel

@@ -194,7 +194,7 @@ class Exits:
 
 MISTAKES = {
     Raises: "ValueError: no data here",
-    Nan: "28 of 28 numbers are not finite; the first is in layers.0.weight at index 0",
+    Nan: "28 of 28 entries of the update are not finite; the first is in layers.0.weight at index 0",
     Shape: "expected a delta of shape (28,), got shape (3,)",
     Nothing: "must return fedsim.Work(delta or module, metrics, state), but returned a NoneType",
     Itself: "changed self.count;",

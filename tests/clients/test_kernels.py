@@ -166,7 +166,7 @@ def test_the_same_call_gives_identical_results_wherever_the_parameters_lie(name:
         moved: npt.NDArray[np.float32] = memory[offset : offset + params.nbytes].view(np.float32)
         moved[:] = params
         moved.setflags(write=False)
-        got = collect(Trainer(model, trainer._work, ragged((2, 4, 4)), seed=7), EVERYONE, params=moved)
+        got = collect(Trainer(model, trainer.work, ragged((2, 4, 4)), seed=7), EVERYONE, params=moved)
         assert np.array_equal(got.deltas, wanted.deltas)
         assert np.array_equal(got.losses, wanted.losses)
 

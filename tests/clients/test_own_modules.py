@@ -112,20 +112,20 @@ def pruned(features: int, classes: int) -> nn.Module:
 @pytest.mark.parametrize(
     ("model", "kernel", "reason"),
     [
-        (Written(make=Still), "vmap", "bytes a client"),
+        (Written(make=Still), "vmap", "client.lane_bytes"),
         (Written(make=pruned), "sequential", "different gradients for one.weight"),
-        (Written(make=ByHand), "stack", "bytes a client"),
-        (Layers(), "stack", "bytes a client"),
-        (Layers(which="tanh"), "vmap", "bytes a client"),
-        (Written(make=Relu6), "vmap", "bytes a client"),
-        (Written(make=Shared), "vmap", "bytes a client"),
-        (LowRank(), "vmap", "bytes a client"),
+        (Written(make=ByHand), "stack", "client.lane_bytes"),
+        (Layers(), "stack", "client.lane_bytes"),
+        (Layers(which="tanh"), "vmap", "client.lane_bytes"),
+        (Written(make=Relu6), "vmap", "client.lane_bytes"),
+        (Written(make=Shared), "vmap", "client.lane_bytes"),
+        (LowRank(), "vmap", "client.lane_bytes"),
         (Normalised(dropout=0.0), "sequential", "running_mean"),
         (Normalised(dropout=0.5, buffers="frozen"), "sequential", "it draws random numbers"),
-        (Normalised(dropout=0.0, buffers="frozen"), "vmap", "bytes a client"),
+        (Normalised(dropout=0.0, buffers="frozen"), "vmap", "client.lane_bytes"),
         (Layers(which="softmax-over-batch"), "sequential", "the examples of a batch affect each other"),
         (Written(make=Branching), "sequential", "torch.func cannot map it over clients"),
-        (Written(make=lambda f, c: nn.Sequential(nn.Flatten(), nn.Linear(f, c))), "stack", "bytes a client"),
+        (Written(make=lambda f, c: nn.Sequential(nn.Flatten(), nn.Linear(f, c))), "stack", "client.lane_bytes"),
         (
             Written(
                 make=lambda f, c: nn.Sequential(
@@ -211,7 +211,7 @@ def test_a_single_example_is_normalised_by_the_running_statistics() -> None:
     assert lane.buffers is not None
     assert np.array_equal(lane.buffers[0], model.create_initial_model()[model.layout.size :])
     again = collect(model, np.array([1]))
-    assert np.array_equal(again.deltas, collect(trainer(Normalised(dropout=0.0), model._work), np.array([1])).deltas)
+    assert np.array_equal(again.deltas, collect(trainer(Normalised(dropout=0.0), model.work), np.array([1])).deltas)
 
 
 def test_every_step_has_a_draw_of_its_own() -> None:

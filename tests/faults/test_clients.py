@@ -92,8 +92,8 @@ def misbehave(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[LaneResult
     def install(deed: Callable[[LaneResult], LaneResult]) -> None:
         lanes = Trainer.train_lanes
 
-        def spoiled(self: Trainer, params: Any, clients: Any, round: int, *rest: Any) -> Iterator[LaneResult]:
-            for result in lanes(self, params, clients, round, *rest):
+        def spoiled(self: Trainer, params: Any, clients: Any, round: int, **options: Any) -> Iterator[LaneResult]:
+            for result in lanes(self, params, clients, round, **options):
                 yield deed(result) if round == ROUND and BAD in result.clients else result
 
         monkeypatch.setattr(Trainer, "train_lanes", spoiled)

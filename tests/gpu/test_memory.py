@@ -70,7 +70,7 @@ def test_an_automatic_lane_stays_within_lane_bytes(client, model, data, lane_byt
 
 def test_the_default_lane_follows_the_size_of_the_gpu(monkeypatch):
     monkeypatch.setenv("SIMULATED_CUDA_BYTES", str(4 << 30))
-    assert re.search(rf"\b{2 << 30} bytes a lane", run(scenario())["engine"]["training"])
+    assert re.search(rf"\b{2 << 30}\b", run(scenario())["engine"]["training"])
 
 
 @pytest.mark.parametrize(

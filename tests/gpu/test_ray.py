@@ -40,7 +40,7 @@ def test_halves_spread_over_two_gpus_and_plan_for_half_the_memory(monkeypatch):
     monkeypatch.setenv("SIMULATED_CUDA_NAME", "GPU {visible}")
     summary = run(scenario(engine=RAY | {"hosts": 2, "gpus_per_host": 0.5}), None)
     assert summary["machine"]["device"] == "GPU 0, GPU 1"
-    assert f"{4 << 30} bytes a lane" in summary["engine"]["training"]
+    assert str(4 << 30) in summary["engine"]["training"]
 
 
 @pytest.mark.full

@@ -45,7 +45,7 @@ class ScriptedTrainer:
         return 0.1 * steps
 
     def train_lanes(
-        self, params: Any, clients: Any, round: int, given: Any = None, foreign: Any = None
+        self, params: Any, clients: Any, round: int, given: Any = None, **unused: Any
     ) -> Iterator[LaneResult]:
         for client in clients:
             delta = np.array([self.deltas(round, int(client))], np.float32)

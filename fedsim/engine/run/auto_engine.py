@@ -20,7 +20,7 @@ ROUND_S = 0.001
 """The approximate time for one round's messages to and from the hosts."""
 STEP_S = 15e-6
 """The approximate overhead in seconds of one client's local step, when clients train in one batched operation."""
-ALONE_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "foreign": 4e-4}
+ALONE_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "custom": 4e-4}
 """The overhead in seconds of one local step, for the kernels that train one client at a time."""
 APP_S = 0.05
 """The minimum time that a ClientApp takes per client, because it loads its own data."""
