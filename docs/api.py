@@ -5,13 +5,14 @@ python docs/api.py
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
-from collections.abc import Iterator
 from dataclasses import is_dataclass
 from functools import cached_property
 from pathlib import Path
-from types import FunctionType
+from textwrap import dedent
+from types import FunctionType, ModuleType
 from typing import Any
 
 import fedsim
@@ -35,114 +36,147 @@ INTRODUCTIONS = {
     "fedsim.flower": "Strategies for your own ServerApp. See [Use fedsim with Flower](../how-to/flower.md).",
     "fedsim.core": "The interfaces for custom strategies, participation processes and local training.",
 }
-SECTION = re.compile(r"^(Parameters|Attributes|Returns|Raises|Examples)\n-+$", re.MULTILINE)
+SECTION = re.compile(r"^([A-Z][A-Za-z ]+)\n-{3,}$", re.MULTILINE)
+DOCTEST = re.compile(r"^>>> .*(?:\n.+)*", re.MULTILINE)
 WIDTH = 100
 
 
-def pages() -> dict[str, str]:
-    """Return the text of the page, by its path relative to `docs`."""
-    own = {name: getattr(fedsim, name) for name in fedsim.__all__ if not name.startswith("_")}
-    found = {
-        "fedsim": own,
+def build_pages() -> dict[str, str]:
+    """Return the text of the Python API page, keyed by its path relative to `docs`."""
+    top_level = _collect_exports(fedsim)
+    sections = {
+        "fedsim": top_level,
         "Study results": {cls.__name__: cls for cls in (Comparison, Sweep, PhaseMap)},
-        "fedsim.flower": {name: getattr(flower, name) for name in flower.__all__},
-        "fedsim.core": {name: getattr(core, name) for name in core.__all__ if name not in own},
+        "fedsim.flower": _collect_exports(flower),
+        "fedsim.core": {name: member for name, member in _collect_exports(core).items() if name not in top_level},
     }
     parts = [HEAD]
-    for section, members in found.items():
+    for section, members in sections.items():
         parts.append(f"## {section if ' ' in section else f'`{section}`'}\n\n{INTRODUCTIONS[section]}\n")
         prefix = f"{section}." if section != "Study results" else ""
         # Functions come first, then classes, then type aliases.
-        ordered = sorted(members.items(), key=lambda item: (_order(item[1]), item[0].lower()))
-        parts += [_member(prefix + name, member) for name, member in ordered]
+        names = sorted(
+            members, key=lambda name: (not inspect.isroutine(members[name]), _is_alias(members[name]), name.lower())
+        )
+        parts += [_format_member(prefix + name, members[name]) for name in names]
     return {"reference/python-api.md": "\n".join(parts)}
 
 
-def _order(member: Any) -> int:
-    return 0 if inspect.isroutine(member) else 1 if inspect.isclass(member) else 2
+def _collect_exports(module: ModuleType) -> dict[str, Any]:
+    """Return the objects that a module exports under their current names.
+
+    `__all__` is read from the source, because `fedsim.compat` adds the names of earlier releases to it on import.
+    """
+    statements = ast.parse(inspect.getsource(module)).body
+    (names,) = (
+        ast.literal_eval(statement.value)
+        for statement in statements
+        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__"
+    )
+    exports = {name: getattr(module, name) for name in names if not name.startswith("_")}
+    return {name: member for name, member in exports.items() if _is_alias(member) or member.__name__ == name}
 
 
-def _member(name: str, member: Any) -> str:
-    if _order(member) == 2:
-        return f"### `{name}`\n\nAn alias of the type `{_plain(member)}`.\n"
-    text = f"### `{name}`\n\n{_signature(name.rpartition('.')[2], member)}{_text(member)}\n"
-    if inspect.isclass(member) and issubclass(member, core.FedsimError):
-        text += f"\nExit code {member.exit_code}.\n"
-    return text + "".join(_parts(member)) if inspect.isclass(member) else text
+def _is_alias(member: Any) -> bool:
+    """Return whether an exported object is a type alias, that is, neither a function nor a class."""
+    return not inspect.isroutine(member) and not inspect.isclass(member)
 
 
-def _plain(alias: Any) -> str:
+def _format_member(name: str, member: Any) -> str:
+    """Format an exported function, class or type alias as a Markdown section."""
+    if _is_alias(member):
+        return f"### `{name}`\n\nAn alias of the type `{_format_type(member)}`.\n"
+    text = f"### `{name}`\n\n{_format_signature(member)}{_format_docstring(member)}\n"
+    if inspect.isclass(member) and issubclass(member, core.FedsimError) and "exit code" not in text.lower():
+        text += f"\nThe `fedsim` command exits with code {member.exit_code} on this error.\n"
+    return text + _format_methods(member) if inspect.isclass(member) else text
+
+
+def _format_type(alias: Any) -> str:
     """Format a type without its module prefixes."""
     text = re.sub(r"\b(?:typing|collections\.abc|fedsim(?:\.\w+)*)\.", "", str(alias))
     return re.sub(r"numpy\.ndarray\[.*?numpy\.dtype\[(.*?)\]\]", r"numpy.ndarray[\1]", text)
 
 
-def _signature(name: str, member: Any) -> str:
-    """Format the signature of a function or dataclass as a code block. Other classes get none."""
+def _format_signature(member: Any) -> str:
+    """Format the signature of a function or dataclass as a code block. Other classes get an empty string."""
     if inspect.isclass(member) and not is_dataclass(member):
         return ""
-    signature, shown, named = inspect.signature(member), [], False
-    for one in signature.parameters.values():
-        if one.kind is one.KEYWORD_ONLY and not named:
-            shown, named = [*shown, "*"], True
-        shown.append(_parameter(one))
-    end = "" if inspect.isclass(member) else f" -> {signature.return_annotation}"
-    line = f"{name}({', '.join(shown)}){end}"
+    signature = inspect.signature(member)
+    arguments: list[str] = []
+    for parameter in signature.parameters.values():
+        if parameter.kind is parameter.KEYWORD_ONLY and "*" not in arguments:
+            arguments.append("*")
+        arguments.append(_format_parameter(parameter))
+    returns = "" if inspect.isclass(member) else f" -> {signature.return_annotation}"
+    line = f"{member.__name__}({', '.join(arguments)}){returns}"
     if len(line) > WIDTH:
-        line = f"{name}(\n" + "".join(f"    {one},\n" for one in shown) + f"){end}"
+        line = f"{member.__name__}(\n" + "".join(f"    {argument},\n" for argument in arguments) + f"){returns}"
     return f"```py\n{line}\n```\n\n"
 
 
-def _parameter(one: inspect.Parameter) -> str:
-    """Format a parameter as it appears in the source."""
-    star = "**" if one.kind is one.VAR_KEYWORD else ""
-    plain = one.default is None or isinstance(one.default, str | int | float | tuple)
-    default = "" if one.default is one.empty else f" = {one.default!r}" if plain else " = ..."
-    return f"{star}{one.name}: {one.annotation}{default}"
+def _format_parameter(parameter: inspect.Parameter) -> str:
+    """Format a parameter with its annotation and default, as it appears in the source."""
+    star = "**" if parameter.kind is parameter.VAR_KEYWORD else ""
+    is_literal = parameter.default is None or isinstance(parameter.default, str | int | float | tuple)
+    default = "" if parameter.default is parameter.empty else f" = {parameter.default!r}" if is_literal else " = ..."
+    return f"{star}{parameter.name}: {parameter.annotation}{default}"
 
 
-def _parts(cls: type) -> Iterator[str]:
-    """Yield a short list of the public methods and properties that the class itself defines."""
+def _format_methods(cls: type) -> str:
+    """List the public methods and properties that a class itself defines, each with its summary."""
     lines = []
     for name, value in vars(cls).items():
-        bound = value.__func__ if isinstance(value, classmethod | staticmethod) else value
-        if name.startswith("_") or not isinstance(bound, FunctionType | property | cached_property):
+        method = value.__func__ if isinstance(value, classmethod | staticmethod) else value
+        if name.startswith("_") or not isinstance(method, FunctionType | property | cached_property):
             continue
-        first = (inspect.getdoc(bound) or "").split("\n\n")[0].replace("\n", " ")
-        call = ""
-        if isinstance(bound, FunctionType):
-            given = [one for one in inspect.signature(bound).parameters if one not in ("self", "cls")]
-            call = f"({', '.join(given)})"
-        lines.append(f"- `{name}{call}`: {first}\n")
-    if lines:
-        yield "\n*Methods and properties*\n\n" + "".join(lines)
+        summary = (inspect.getdoc(method) or "").split("\n\n")[0].replace("\n", " ")
+        if isinstance(method, FunctionType):
+            parameters = [key for key in inspect.signature(method).parameters if key not in ("self", "cls")]
+            lines.append(f"- `{name}({', '.join(parameters)})`: {summary}\n")
+        else:
+            lines.append(f"- `{name}`: {summary}\n")
+    return "\n*Methods and properties*\n\n" + "".join(lines) if lines else ""
 
 
-def _text(member: Any) -> str:
-    """Return a docstring as Markdown: its sections as lists, without doctests."""
-    doc = inspect.getdoc(member) or ""
-    if inspect.isclass(member) and doc.startswith(f"{member.__name__}("):
+def _format_docstring(member: Any) -> str:
+    """Convert a docstring to Markdown: sections such as Parameters become lists, and examples become code blocks."""
+    docstring = inspect.getdoc(member) or ""
+    if inspect.isclass(member) and docstring.startswith(f"{member.__name__}("):
         return ""  # This docstring was generated by `dataclass`.
-    found = re.split(r"\n+>>> ", doc)[0]
-    pieces = SECTION.split(found)
-    parts = [pieces[0].strip()]
-    for title, body in zip(pieces[1::2], pieces[2::2], strict=True):
+    introduction, *sections = SECTION.split(docstring)
+    parts = [_fence_doctests(introduction.strip())]
+    for title, body in zip(sections[::2], sections[1::2], strict=True):
         text = body.strip("\n")
-        if title == "Examples":
-            parts.append("```py\n" + inspect.cleandoc("\n" + text.replace("::\n", "", 1)).strip("\n") + "\n```")
+        if title.startswith("Example"):
+            parts.append(_format_example(text))
             continue
-        items = re.split(r"\n(?=\S)", text)
-        parts.append(f"*{title}*\n\n" + "\n".join(map(_item, items)))
+        entries, prompt, doctest = text.partition("\n\n>>> ")
+        parts.append(f"*{title}*\n\n" + "\n".join(map(_format_entry, re.split(r"\n(?=\S)", entries))))
+        parts.append(_fence_doctests((prompt + doctest).strip()))
     return "\n\n".join(part for part in parts if part)
 
 
-def _item(text: str) -> str:
-    """Return `name : meaning` as an item of a list."""
+def _format_example(text: str) -> str:
+    """Convert an Examples section, which holds doctests or code that follows `::`, to Markdown."""
+    if "::\n" not in text:
+        return _fence_doctests(text) if DOCTEST.search(text) else f"```py\n{dedent(text)}\n```"
+    caption, _, code = text.partition("::\n")
+    return (f"{caption}:\n\n" if caption else "") + "```py\n" + dedent(code).strip("\n") + "\n```"
+
+
+def _fence_doctests(text: str) -> str:
+    """Wrap each doctest of a text in a Markdown code block."""
+    return DOCTEST.sub(lambda match: f"```pycon\n{match[0]}\n```", text)
+
+
+def _format_entry(text: str) -> str:
+    """Format a docstring entry of the form `name : meaning` as an item of a Markdown list."""
     name, colon, meaning = text.partition(" : ")
-    said = " ".join((meaning if colon else text).split())
-    return f"- `{name}`: {said}" if colon else f"- {said}"
+    description = " ".join((meaning if colon else text).split())
+    return f"- `{name}`: {description}" if colon else f"- {description}"
 
 
 if __name__ == "__main__":
-    for file, content in pages().items():
+    for file, content in build_pages().items():
         (FOLDER / file).write_text(content)

@@ -9,20 +9,20 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-PICTURE = Path(__file__).parent / "figures" / "architecture.svg"
+FOLDER = Path(__file__).parent
 WIDTH, LEFT, BOX, GAP = 800, 56, 28, 6
 
 
-def layers() -> list[list[str]]:
+def read_layers() -> list[list[str]]:
     """Return the packages of each layer, from the top down."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    found = next(contract["layers"] for contract in contracts if contract["type"] == "layers")
-    return [[package.strip().removeprefix("fedsim.") for package in layer.split("|")] for layer in found]
+    layers = next(contract["layers"] for contract in contracts if contract["type"] == "layers")
+    return [[package.strip().removeprefix("fedsim.") for package in layer.split("|")] for layer in layers]
 
 
-def picture() -> str:
-    """Return the diagram as SVG."""
-    rows = layers()
+def build_pages() -> dict[str, str]:
+    """Return the SVG text of the layer diagram, keyed by its path relative to `docs`."""
+    rows = read_layers()
     height = GAP + len(rows) * (BOX + GAP)
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" '
@@ -39,8 +39,9 @@ def picture() -> str:
                 f'<rect x="{x:.0f}" y="{y}" width="{width:.0f}" height="{BOX}" rx="5" fill="#e8eaf6" stroke="#3f51b5"/>'
                 f'<text x="{x + width / 2:.0f}" y="{y + 19}">{package}</text>'
             )
-    return "\n".join([*parts, "</svg>", ""])
+    return {"figures/architecture.svg": "\n".join([*parts, "</svg>", ""])}
 
 
 if __name__ == "__main__":
-    PICTURE.write_text(picture())
+    for name, text in build_pages().items():
+        (FOLDER / name).write_text(text)

@@ -18,8 +18,9 @@ from fedsim.analysis.paper_table import escape_markdown
 from fedsim.study.reproduce import list_builtin_cards, read_about
 
 FOLDER = Path(__file__).parent
-KEPT = FOLDER / "cards"
-PAGE = FOLDER / "reference" / "paper-reproductions.md"
+SAVED_RESULTS = FOLDER / "cards"
+VERDICTS = {"holds": "**holds**", "fails": "**fails**"}
+"""The two decided verdicts as the page prints them. Any other verdict is printed as "undecided"."""
 INTRO = """\
 # Paper reproductions
 
@@ -34,23 +35,23 @@ fedsim reproduce fedvarp-digits
 fedsim reproduce fedvarp-digits --quick
 ```
 
-Each claim gets a verdict from the 95% confidence interval (Student's t) of a difference:
+A claim says that one strategy is better than another. Its verdict comes from the 95% confidence interval (Student's t)
+of the difference between the two strategies:
 
 | Verdict | Meaning |
 |---|---|
 | **holds** | The whole interval is on the claimed side of zero. |
 | **fails** | The whole interval is on the other side. |
-| undecided at this power | The interval includes zero, or there are fewer than two seeds. |
+| undecided | The interval includes zero, or there are fewer than two seeds. |
 
 - For each seed, the strategies share the data split, the initial model and the participants, unless a variant overrides
   them.
-- Intervals for rounds to a target are widened by the gap between evaluations. If a run never reaches the target, a
-  log-rank test decides.
+- If a claim is about the rounds needed to reach a target, its interval is widened by the gap between evaluations.
+  If a run never reaches the target, a log-rank test decides.
 - There is no correction for multiple comparisons. If there is no real difference, about one claim in twenty still gets
   a verdict by chance.
 - A claim can also compare with a published number. `within: 0.9457, by: 0.005` holds if the whole interval is within
   that tolerance. `at: 10` selects a round, and `at: best` selects each run's best evaluation.
-- Each card lists its differences from the paper. The hours spent are wall-clock times on a shared machine.
 
 `--set` and `--seeds` enlarge an experiment, and you can repeat the command to continue after an interruption. For
 example, FedStale's authors train for 4,000 rounds at six levels of label swapping. Each level takes about ten times as
@@ -60,106 +61,107 @@ long as the run reported below:
 """
 
 
-def keep(sources: Sequence[str]) -> None:
-    """Copy the results in the given output folders to `docs/cards`."""
-    KEPT.mkdir(exist_ok=True)
-    for source in sources:
-        path = Path(source) / RESULT
-        copyfile(path, KEPT / f"{json.loads(path.read_text())['card']}.json")
+def save_results(folders: Sequence[str]) -> None:
+    """Copy the result file of each given `fedsim reproduce` output folder to `docs/cards`."""
+    SAVED_RESULTS.mkdir(exist_ok=True)
+    for folder in folders:
+        path = Path(folder) / RESULT
+        copyfile(path, SAVED_RESULTS / f"{json.loads(path.read_text())['card']}.json")
 
 
-def page() -> str:
-    """Return the page for the saved results."""
-    found = [json.loads(path.read_text()) for path in sorted(KEPT.glob("*.json"))]
-    missing = [name for name in list_builtin_cards() if name not in {one["card"] for one in found}]
-    parts = [INTRO, _overview(found), *map(_card, found), _not_run(missing)]
-    return "\n".join(part for part in parts if part)
-
-
-def _overview(found: Sequence[Mapping[str, Any]]) -> str:
-    rows = [
-        (
-            f"[{one['card']}](#{one['card']})",
-            escape_markdown(claim["says"]),
-            _verdict(claim),
-            str(claim["seeds"] or "–"),
-            one["form"],
-        )
-        for one in found
-        for claim in one["claims"]
+def build_pages() -> dict[str, str]:
+    """Return the text of the paper reproductions page, keyed by its path relative to `docs`."""
+    results = [json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))]
+    missing = [name for name in list_builtin_cards() if name not in {result["card"] for result in results}]
+    sections = [
+        "\n\n".join(_format_card(result, results)).replace("\n\n\n", "\n\n").rstrip() + "\n" for result in results
     ]
-    return "## All claims\n\n" + _table(("card", "claim", "verdict", "seeds", "form"), rows)
+    parts = [INTRO, _format_overview(results), *sections, _format_missing_cards(missing)]
+    return {"reference/paper-reproductions.md": "\n".join(part for part in parts if part)}
 
 
-def _verdict(claim: Mapping[str, Any]) -> str:
-    return f"**{claim['verdict']}**" if claim["verdict"] != "undecided at this power" else "undecided at this power"
+def _format_overview(results: Sequence[Mapping[str, Any]]) -> str:
+    """Format a table that counts, for each card, the claims that hold, fail or are undecided."""
+    rows = []
+    for result in results:
+        verdicts = [claim["verdict"] for claim in result["claims"]]
+        counts = [verdicts.count(verdict) for verdict in VERDICTS]
+        cells = map(str, [*counts, len(verdicts) - sum(counts)])
+        rows.append((f"[{result['card']}](#{result['card']})", *cells))
+    return "## Claims per card\n\n" + _format_table(("card", "hold", "fail", "undecided"), rows, numeric=True)
 
 
-def _card(one: Mapping[str, Any]) -> str:
-    return f"## {one['card']}\n\n" + "\n\n".join(part.rstrip("\n") for part in _parts(one)) + "\n"
-
-
-def _parts(one: Mapping[str, Any]) -> Iterator[str]:
-    source, hours = one["source"], one["hours"]
-    quick = " --quick" if one["form"] == "quick" else ""
-    options = "".join(f" --set {text}" for text in one["changed"] if not text.startswith("seeds "))
-    yield f"{escape_markdown(one['title'])}."
-    yield f"    fedsim reproduce {one['card']}{quick}{options}"
-    paper, code = escape_markdown(source["paper"]), escape_markdown(source["code"])
-    yield f"Paper: {paper}. Code: {code}; commit read: {source['commit']}."
-    if one["ours"]:
-        yield "Differences from the paper:\n\n" + "\n".join(f"- {escape_markdown(text)}" for text in one["ours"])
-    seeds = one["comparison"]["seeds"]
-    expected = hours["expected"]
+def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the paragraphs of one card's section. A source that an earlier card of `results` cites is only linked."""
+    name, source, hours = result["card"], result["source"], result["hours"]
+    quick = " --quick" if result["form"] == "quick" else ""
+    options = "".join(f" --set {text}" for text in result["changed"] if not text.startswith("seeds "))
+    yield f"## {name}"
+    yield f"{escape_markdown(result['title'])}."
+    yield f"    fedsim reproduce {name}{quick}{options}"
+    first = next(other for other in results if other["source"] == source)
+    if first is result:
+        code = f" The settings were checked against {source['code']}, commit {source['commit']}."
+        yield escape_markdown(f"Paper: {source['paper']}." + (code if source["code"] != "not read" else ""))
+    else:
+        yield f"This card tests the same paper as [{first['card']}](#{first['card']})."
+    first = next(other for other in results if other["ours"] == result["ours"])
+    if result["ours"] and first is result:
+        yield "Differences from the paper:\n\n" + "\n".join(f"- {escape_markdown(text)}" for text in result["ours"])
+    elif result["ours"]:
+        yield f"The differences from the paper are those of [{first['card']}](#{first['card']})."
     yield (
-        f"The {one['form']} form, seeds {', '.join(map(str, seeds))}: {hours['spent']:.2g} hours on {hours['cores']} "
-        f"cores (estimated hours on two cores: full {expected['full']:g}, quick {expected['quick']:g}). "
-        f"Complete results: [{one['card']}.json](../cards/{one['card']}.json)."
+        f"The results are from {len(result['comparison']['seeds'])} seeds, and the estimated run time on two cores is "
+        f"{60 * hours['expected'][result['form']]:,.0f} min. [{name}.json](../cards/{name}.json) has all results."
     )
     rows = [
-        (escape_markdown(c["says"]), _verdict(c), _difference(c), escape_markdown(_checked(c))) for c in one["claims"]
+        (
+            escape_markdown(claim["says"]),
+            VERDICTS.get(claim["verdict"], "undecided"),
+            _format_difference(claim["difference"]),
+            escape_markdown(claim["checked"] + (f" ({claim['note']})" if claim["note"] else "")),
+        )
+        for claim in result["claims"]
     ]
-    yield _table(("claim", "verdict", "difference", "checked"), rows)
-    wanted = {claim["metric"] for claim in one["claims"]} | {"published"}
-    for table in one["tables"]:
-        if table["metric"] in wanted:
-            header = tuple(escape_markdown(cell) for cell in table["header"])
-            body = [tuple(escape_markdown(cell) for cell in row) for row in table["rows"]]
-            yield f"**{escape_markdown(table['title'])}**\n\n" + _table(header, body, numbers=True)
+    yield _format_table(("claim", "verdict", "difference", "test"), rows)
+    claimed_metrics = {claim["metric"] for claim in result["claims"]} | {"published"}
+    for table in result["tables"]:
+        if table["metric"] in claimed_metrics:
+            header, *body = ([escape_markdown(cell) for cell in row] for row in (table["header"], *table["rows"]))
+            yield f"**{escape_markdown(table['title'])}**\n\n" + _format_table(header, body, numeric=True)
 
 
-def _difference(claim: Mapping[str, Any]) -> str:
-    found = claim["difference"]
-    if not isinstance(found["mean"], float | int):
+def _format_difference(difference: Mapping[str, Any]) -> str:
+    """Format a mean difference, followed by its confidence interval if it has one."""
+    if not isinstance(difference["mean"], float | int):
         return "–"
-    if not isinstance(found["low"], float | int):
-        return f"{found['mean']:+.3g}"
-    return f"{found['mean']:+.3g} [{found['low']:+.3g}, {found['high']:+.3g}]"
+    if not isinstance(difference["low"], float | int):
+        return f"{difference['mean']:+.3g}"
+    return f"{difference['mean']:+.3g} [{difference['low']:+.3g}, {difference['high']:+.3g}]"
 
 
-def _checked(claim: Mapping[str, Any]) -> str:
-    return claim["checked"] + (f" ({claim['note']})" if claim["note"] else "")
+def _format_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, numeric: bool = False) -> str:
+    """Format a Markdown table. With `numeric`, all columns except the first are aligned to the right."""
+    alignment = [":--", *(["--:" if numeric else ":--"] * (len(header) - 1))]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, alignment, *rows)) + "\n"
 
 
-def _table(header: Sequence[str], rows: Sequence[Sequence[str]], *, numbers: bool = False) -> str:
-    rule = [":--", *(["--:" if numbers else ":--"] * (len(header) - 1))]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, rule, *rows)) + "\n"
-
-
-def _not_run(names: Sequence[str]) -> str:
+def _format_missing_cards(names: Sequence[str]) -> str:
+    """Format the section that lists the built-in cards without saved results, with their estimated run times."""
     if not names:
         return ""
     rows = []
     for name in names:
         card, dataset = read_about(list_builtin_cards()[name])
         assert card is not None, f"{name}: a built-in card must be valid"
-        bring = " (you supply the files)" if card.files else ""
-        cells = (f"`fedsim reproduce {name}`", escape_markdown(card.title), f"{dataset}{bring}")
+        note = " (you supply the files)" if card.files else ""
+        cells = (f"`fedsim reproduce {name}`", escape_markdown(card.title), f"{dataset}{note}")
         rows.append((*cells, f"{card.hours.full:g}", f"{60 * card.hours.quick:.2g}"))
-    header = ("command", "", "data", "hours", "quick, minutes")
-    return "## Cards without a full run\n\nThe times are estimates for two cores.\n\n" + _table(header, rows)
+    header = ("command", "experiment", "data", "hours", "minutes with `--quick`")
+    return "## Cards without a full run\n\nThe times are estimates for two cores.\n\n" + _format_table(header, rows)
 
 
 if __name__ == "__main__":
-    keep(sys.argv[1:])
-    PAGE.write_text(page())
+    save_results(sys.argv[1:])
+    for file, content in build_pages().items():
+        (FOLDER / file).write_text(content)
