@@ -3,7 +3,7 @@
 #   docker compose up -d --scale ray-worker=3
 #   docker compose exec ray-head sh -c 'fedsim run scenarios/quickstart.yaml --set metrics.store=$FEDSIM_STORE \
 #     --set engine.kind=ray --set engine.address=ray-head:6379 --set engine.hosts=auto'
-# See docs/how-to/docker.md.
+# See docs/how-to/clusters.md.
 
 # No service needs root privileges. Each writes only to its volumes and to a tmpfs.
 x-hardened: &hardened

@@ -42,8 +42,7 @@ nav:
   - compatibility.md
   - Run experiments:
       - Client sampling: how-to/client-sampling.md
-      - Non-IID data: how-to/non-iid-data.md
-      - how-to/download-datasets.md
+      - Datasets and non-IID data: how-to/non-iid-data.md
       - Local training: how-to/local-training.md
       - Compare and tune: how-to/compare-and-tune.md
       - how-to/checkpoint-and-resume.md
@@ -54,11 +53,9 @@ nav:
   - Use a method:
       - Compression: how-to/compression.md
       - how-to/differential-privacy.md
-      - how-to/personalization.md
+      - Personalization: how-to/personalization.md
       - Fine-tuning with LoRA: how-to/fine-tuning.md
-      - how-to/lora.md
       - how-to/asynchronous.md
-      - how-to/clustered-learning.md
       - Decentralized training: how-to/decentralized-training.md
   - Use your own code:
       - Plugins: how-to/plugins.md
@@ -66,21 +63,16 @@ nav:
       - Large datasets: how-to/large-datasets.md
       - how-to/custom-model.md
       - Custom loss and metrics: how-to/custom-loss-and-metrics.md
-      - how-to/custom-training.md
       - how-to/custom-strategy.md
-      - Test a plugin: how-to/test-plugins.md
       - Flower: how-to/flower.md
       - Migrate to fedsim: how-to/migrate.md
   - Scale up:
       - how-to/performance.md
       - GPUs: how-to/gpus.md
-      - Clusters: how-to/clusters.md
-      - Docker: how-to/docker.md
+      - Clusters and containers: how-to/clusters.md
   - Explanation:
       - explanation/choosing-a-strategy.md
-      - explanation/client-drift.md
       - Bias and variance: explanation/bias-and-variance.md
-      - explanation/communication-cost.md
       - explanation/reproducibility.md
       - explanation/architecture.md
       - explanation/benchmarks.md

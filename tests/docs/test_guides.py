@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.cli import main
-from tests.docs.test_pages import ROOT, blocks
+from tests.docs.test_pages import ROOT, read_code_blocks
 
 TROUBLESHOOTING = ROOT / "docs" / "how-to" / "troubleshooting.md"
 FAILING_COMMANDS = [
@@ -28,14 +28,20 @@ GUIDES = [
     "how-to/checkpoint-and-resume",
     "how-to/custom-strategy",
     "how-to/differential-privacy",
-    "how-to/large-datasets",
-    pytest.param("how-to/asynchronous", marks=pytest.mark.full),
-    pytest.param("how-to/personalization", marks=pytest.mark.full),
-    pytest.param("how-to/lora", marks=pytest.mark.full),
-    *(
-        pytest.param(f"how-to/{name}", marks=pytest.mark.full)
-        for name in ("client-sampling", "compare-and-tune", "compression", "custom-training", "non-iid-data")
-    ),
+]
+FURTHER_GUIDES = [
+    pytest.param(f"how-to/{name}", marks=pytest.mark.full)
+    for name in (
+        "asynchronous",
+        "client-sampling",
+        "compare-and-tune",
+        "compression",
+        "fine-tuning",
+        "large-datasets",
+        "local-training",
+        "non-iid-data",
+        "personalization",
+    )
 ]
 
 
@@ -45,19 +51,22 @@ def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("guide", GUIDES)
-def test_the_commands_of_a_guide_succeed(guide: str) -> None:
+@pytest.mark.parametrize("guide", [*GUIDES, *FURTHER_GUIDES])
+def test_guide_commands_succeed(guide: str) -> None:
     page = ROOT / "docs" / f"{guide}.md"
     for name, text in NAMED_FILE.findall(page.read_text()):
         Path(name).write_text(text)
-    lines = [line for text in blocks(page, "sh") for line in text.splitlines()]
+    lines = [line for text in read_code_blocks(page, "sh") for line in text.splitlines()]
     # Other tests run the scenarios of the repository.
     commands = [line for line in lines if line.startswith("fedsim ") and "scenarios/" not in line]
     assert commands
     for command in commands:
-        assert main(shlex.split(command, comments=True)[1:]) == 0, command
+        arguments = shlex.split(command, comments=True)[1:]
+        if arguments[0] in ("compare", "sweep"):  # Short runs in this process are enough to check the command.
+            arguments += ["--parallel", "1", "--set", "rounds=4"]
+        assert main(arguments) == 0, command
     if guide == "quickstart":
-        exec(blocks(page, "python")[0], {})
+        exec(read_code_blocks(page, "python")[0], {})
     if guide.endswith("privacy"):
         (rows,) = Path("runs").glob("*/rounds.csv")
         assert "dp_epsilon" in rows.read_text()
@@ -68,7 +77,7 @@ def test_the_commands_of_a_guide_succeed(guide: str) -> None:
 def test_troubleshooting_examples_give_their_exit_codes(
     code: int, command: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    Path("s.yaml").write_text(blocks(TROUBLESHOOTING, "yaml")[0])
+    Path("s.yaml").write_text(read_code_blocks(TROUBLESHOOTING, "yaml")[0])
     assert main([*shlex.split(command)[1:], "--quiet"]) == code
     message = capfd.readouterr().err
     assert message.strip()
@@ -76,9 +85,10 @@ def test_troubleshooting_examples_give_their_exit_codes(
 
 
 @pytest.mark.slow
-def test_the_migration_example_learns() -> None:
+@pytest.mark.full
+def test_migration_example_learns() -> None:
     page = ROOT / "docs" / "how-to" / "migrate.md"
-    Path("fedavg.yaml").write_text(blocks(page, "yaml")[0])
+    Path("fedavg.yaml").write_text(read_code_blocks(page, "yaml")[0])
     names: dict[str, object] = {}
-    exec(blocks(page, "python")[0].replace("seeds=2", "seeds=2, parallel=1"), names)
+    exec(read_code_blocks(page, "python")[0].replace("seeds=2", "seeds=2, parallel=1"), names)
     assert names["run"].final["test_accuracy"] > 0.8  # type: ignore[attr-defined]

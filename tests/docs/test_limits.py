@@ -26,18 +26,26 @@ client: {lr: 1, local_steps: 1}
 """
 
 
-def stated(what: str) -> int:
-    (number,) = re.findall(rf"^\| {what}[^|]*\| ([\d,]+) \|", PAGE, re.MULTILINE)
+def read_stated_limit(subject: str) -> int:
+    """Return the number in the row of the limits table that starts with `subject`."""
+    (number,) = re.findall(rf"^\| {subject}[^|]*\| ([\d,]+) \|", PAGE, re.MULTILINE)
     return int(number.replace(",", ""))
 
 
-def test_the_page_states_the_constants() -> None:
+def test_page_states_the_limits_of_the_source() -> None:
     names = ("Clients", "Runs in a sweep", "Seeds", "Nesting depth", "Categories", "Pixels")
-    assert list(map(stated, names)) == [MAX_CLIENTS, MAX_RUNS, MAX_SEEDS, MAX_DEPTH, MAX_CATEGORIES, MAX_PIXELS]
+    assert list(map(read_stated_limit, names)) == [
+        MAX_CLIENTS,
+        MAX_RUNS,
+        MAX_SEEDS,
+        MAX_DEPTH,
+        MAX_CATEGORIES,
+        MAX_PIXELS,
+    ]
 
 
 @pytest.mark.parametrize(
-    ("what", "scenario"),
+    ("subject", "scenario"),
     [
         ("Clients", lambda count: BASE.replace("clients: 2", f"clients: {count}")),
         ("`size`", lambda count: BASE.replace("synthetic", f"image_folder, path: ., size: {count}")),
@@ -46,8 +54,8 @@ def test_the_page_states_the_constants() -> None:
         ("Nesting depth", lambda count: f"{BASE}sweep: {'[' * count}{']' * count}"),
     ],
 )
-def test_a_scenario_beyond_a_limit_is_rejected(what: str, scenario: Callable[[int], str], tmp_path: Path) -> None:
-    (tmp_path / "s.yaml").write_text(scenario(stated(what) + 1))
+def test_scenario_beyond_a_limit_is_rejected(subject: str, scenario: Callable[[int], str], tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text(scenario(read_stated_limit(subject) + 1))
     with pytest.raises(ScenarioError) as error:
         expand(load(tmp_path / "s.yaml"))
-    assert re.search(rf"\b{stated(what)}\b", str(error.value).replace(",", ""))
+    assert re.search(rf"\b{read_stated_limit(subject)}\b", str(error.value).replace(",", ""))

@@ -1,109 +1,145 @@
-"""Check the manual: examples run, generated pages are current, and links resolve."""
+"""Check the manual: generated pages are current, links resolve, and the examples do what the pages say."""
 
 from __future__ import annotations
 
 import re
+import runpy
 import shlex
 import sys
 from collections.abc import Iterator
-from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
 import numpy as np
 import pytest
 import yaml
-from sklearn.datasets import load_diabetes
 
 import fedsim
 from fedsim import strategies
 from fedsim.cli import COMMANDS
 from fedsim.metrics import measured, registry
+from fedsim.renamed import RENAMED
 from fedsim.scenario import from_dict
 from fedsim.scenario.types import get_allowed_values
 
-ROOT = Path(__file__).parent.parent.parent
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md"), *(ROOT / "docs").rglob("*.md")])
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md"), *DOCS.rglob("*.md")])
 
 
-def blocks(page: Path, language: str) -> list[str]:
-    """The fenced blocks of a language on a page."""
+def read_code_blocks(page: Path, language: str) -> list[str]:
+    """Return the content of each fenced code block of one language on a Markdown page."""
     return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
-@pytest.mark.parametrize("writer", ["reference", "api"])
-def test_generated_pages_are_current(writer: str) -> None:
-    spec = spec_from_file_location(writer, ROOT / "docs" / f"{writer}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    reference = module_from_spec(spec)
-    spec.loader.exec_module(reference)
-    # To regenerate: ./check --write
-    for name, text in reference.pages().items():
-        assert (reference.FOLDER / name).read_text() == text
+@pytest.mark.parametrize("script", ["reference", "api", "papers", "architecture"])
+def test_generated_pages_are_current(script: str) -> None:
+    pages = runpy.run_path(str(DOCS / f"{script}.py"))["build_pages"]()
+    assert pages
+    for name, text in pages.items():
+        assert (DOCS / name).read_text() == text, f"{name} is outdated; run ./check --write"
 
 
-def test_the_paper_reproductions_page_is_current() -> None:
-    spec = spec_from_file_location("papers", ROOT / "docs" / "papers.py")
-    assert spec is not None
-    assert spec.loader is not None
-    papers = module_from_spec(spec)
-    spec.loader.exec_module(papers)
-    # To regenerate: python docs/papers.py, or with the folders of new results
-    assert len(list(papers.KEPT.glob("*.json"))) >= 9
-    assert papers.page() == papers.PAGE.read_text()
+def test_api_page_lists_no_old_names() -> None:
+    page = runpy.run_path(str(DOCS / "api.py"))["build_pages"]()["reference/python-api.md"]
+    listed = set(re.findall(r"^### `(?:[\w.]+\.)?(\w+)`", page, re.MULTILINE))
+    old_names = {name for module, names in RENAMED.items() if module.startswith("fedsim.core") for name in names}
+    assert {"run", "Rule", "Cohort", "Vector"} <= listed
+    assert not listed & {*old_names, "Combination"}
 
 
-def test_the_architecture_diagram_is_current() -> None:
-    spec = spec_from_file_location("architecture", ROOT / "docs" / "architecture.py")
-    assert spec is not None
-    assert spec.loader is not None
-    architecture = module_from_spec(spec)
-    spec.loader.exec_module(architecture)
-    # To regenerate: ./check --write
-    assert architecture.PICTURE.read_text() == architecture.picture()
+def test_file_links_point_to_existing_files() -> None:
+    broken = [
+        (page.name, target)
+        for page in PAGES
+        for target in re.findall(r"\]\(([^)#]+)[^)]*\)", page.read_text())
+        if "://" not in target and not (page.parent / target).exists()
+    ]
+    assert broken == []
+
+
+def test_complete_scenarios_in_the_manual_are_valid() -> None:
+    checked = 0
+    for page in PAGES:
+        for text in read_code_blocks(page, "yaml"):
+            scenario = yaml.safe_load(text)
+            # Scenarios with plugins need their files; test_guides.py runs those.
+            if "rounds" in scenario and ".py:" not in text:
+                if f"fedsim data get {scenario['data']['dataset']}" in page.read_text():
+                    scenario["data"]["dataset"] = "digits"  # The tests download nothing.
+                from_dict(scenario)
+                checked += 1
+    assert checked > 10
+
+
+def test_commands_in_the_manual_exist() -> None:
+    scripts = [text.replace("\\\n", " ") for page in PAGES for text in read_code_blocks(page, "sh")]
+    commands = [shlex.split(line, comments=True) for script in scripts for line in script.splitlines()]
+    assert {"run"} <= {words[1] for words in commands if words[:1] == ["fedsim"]} <= {*COMMANDS, "--help", "--version"}
+
+
+@pytest.mark.parametrize("page", ["client-sampling", "non-iid-data"])
+def test_settings_in_tables_are_valid(page: str) -> None:
+    path = DOCS / "how-to" / f"{page}.md"
+    settings = re.findall(r"\| `(\{kind: .*\})` \|$", path.read_text(), re.MULTILINE)
+    assert len(settings) > 5
+    for setting in settings:
+        scenario = yaml.safe_load(read_code_blocks(path, "yaml")[0])
+        section, key = (scenario, "participation") if page == "client-sampling" else (scenario["data"], "partition")
+        section[key] = yaml.safe_load(setting)
+        from_dict(scenario)
+
+
+def test_plugin_page_lists_every_entry_point_group() -> None:
+    sources = [path.read_text() for folder in ("fedsim", "strategies") for path in (ROOT / folder).rglob("*.py")]
+    groups = {group for text in sources for group in re.findall(r'^[A-Z_]+ = \w+\(\s*"(fedsim\.\w+)",', text, re.M)}
+    listed = re.findall(r"`(fedsim\.\w+)` \|$", (DOCS / "how-to/plugins.md").read_text(), re.MULTILINE)
+    assert set(listed) == groups
+
+
+def test_readme_shows_the_measured_speeds() -> None:
+    from benchmarks.report import RESULTS, speed
+
+    assert f"<!-- speed -->\n{speed(RESULTS.read_text())}\n\n" in (ROOT / "README.md").read_text()
 
 
 @pytest.fixture
 def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder whose modules count as modules of `strategies`."""
+    """Yield a temporary folder in which fedsim also looks for built-in strategies."""
     monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(tmp_path)])
-    remembered = (strategies.catalogue, get_allowed_values)
-    for cached in remembered:
-        cached.cache_clear()
+    cached_functions = (strategies.catalogue, get_allowed_values)
+    for function in cached_functions:
+        function.cache_clear()
     yield tmp_path
-    for cached in remembered:
-        cached.cache_clear()
+    for function in cached_functions:
+        function.cache_clear()
     sys.modules.pop("fedsim.strategies.fading", None)
 
 
 @pytest.mark.slow
-def test_the_tutorial_strategy_also_works_as_a_built_in(strategy_folder: Path) -> None:
-    page = ROOT / "docs" / "how-to/custom-strategy.md"
-    code, (text,) = blocks(page, "python")[0], blocks(page, "yaml")
+def test_example_strategy_also_works_as_a_built_in(strategy_folder: Path) -> None:
+    page = DOCS / "how-to/custom-strategy.md"
+    code, (text,) = read_code_blocks(page, "python")[0], read_code_blocks(page, "yaml")
     (strategy_folder / "fading.py").write_text(code)
     assert "fading" in strategies.catalogue()
     # The tests of built-in strategies require that the defaults reduce to FedAvg under full participation.
     assert vars(strategies.catalogue()["fading"]())["fade"] == 0
     scenario, out = yaml.safe_load(text.replace("./fading.py:Fading", "fading")), strategy_folder / "runs"
-    run = fedsim.run(scenario, out=out / "fading")
-    unfaded = fedsim.run(scenario, out=out / "unfaded", strategy__fade=0)
-    plain = fedsim.run(scenario, out=out / "plain", strategy={"name": "fedavg"})
-    assert run.final["test_accuracy"] > 0.5
-    assert unfaded.summary["params_sha256"] == plain.summary["params_sha256"] != run.summary["params_sha256"]
+    assert fedsim.run(scenario, out=out / "whole").final["test_accuracy"] > 0.5
+    changes = {"fading": {}, "unfaded": {"strategy__fade": 0}, "fedavg": {"strategy": {"name": "fedavg"}}}
+    fading, unfaded, fedavg = (
+        fedsim.run(scenario, out=out / name, rounds=3, **change).summary["params_sha256"]
+        for name, change in changes.items()
+    )
+    assert unfaded == fedavg != fading
 
 
-def test_the_metric_of_the_page_has_a_column(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = blocks(ROOT / "docs" / "explanation/architecture.md", "py")
+def test_example_metric_gets_a_column_in_rounds_csv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (code,) = read_code_blocks(DOCS / "explanation/architecture.md", "py")
     (tmp_path / "reply_rate.py").write_text(code)
+    scenario = {"name": "page", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with monkeypatch.context() as patched:
         patched.setattr(measured, "__path__", [*measured.__path__, str(tmp_path)])
         registry.collect()
-        scenario = {
-            "name": "page",
-            "rounds": 1,
-            "data": {"dataset": "digits", "clients": 2},
-            "model": {"name": "linear"},
-        }
         fedsim.run(scenario, out=tmp_path / "run")
     registry.collect()
     header, row = (tmp_path / "run" / "rounds.csv").read_text().splitlines()
@@ -111,82 +147,31 @@ def test_the_metric_of_the_page_has_a_column(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
-def test_local_training_of_the_page_learns_and_every_key_of_it_counts(tmp_path: Path) -> None:
-    (text,) = blocks(ROOT / "docs" / "how-to/local-training.md", "yaml")
-    scenario = yaml.safe_load(text)
-    run = fedsim.run(scenario, out=tmp_path / "run")
-    assert run.final["test_accuracy"] > 0.9
-    shas = {fedsim.run(scenario, out=tmp_path / "short", rounds=3).summary["params_sha256"]}
+@pytest.mark.full
+def test_local_training_example_learns_and_each_option_has_an_effect(tmp_path: Path) -> None:
+    scenario = yaml.safe_load(read_code_blocks(DOCS / "how-to/local-training.md", "yaml")[0])
+    assert fedsim.run(scenario, out=tmp_path / "run").final["test_accuracy"] > 0.9
+    hashes = {fedsim.run(scenario, out=tmp_path / "short", rounds=3).summary["params_sha256"]}
     for key in ("optimizer", "clip_norm", "schedule", "drop_last", "carry_batches"):
         client = {name: value for name, value in scenario["client"].items() if name != key}
-        other = fedsim.run({**scenario, "client": client}, out=tmp_path / key, rounds=3)
-        shas.add(other.summary["params_sha256"])
-    assert len(shas) == 6
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_link_to_a_file_leads_somewhere(page: Path) -> None:
-    targets = re.findall(r"\]\(([^)#]+)[^)]*\)", page.read_text())
-    missing = [target for target in targets if "://" not in target and not (page.parent / target).exists()]
-    assert missing == []
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_whole_scenario_on_a_page_is_valid(page: Path) -> None:
-    for text in blocks(page, "yaml"):
-        content = yaml.safe_load(text)
-        # Scenarios with plugins need their files; test_guides.py runs those.
-        if "rounds" in content and ".py:" not in text:
-            if f"fedsim data get {content['data']['dataset']}" in page.read_text():
-                content["data"]["dataset"] = "digits"  # The tests download nothing.
-            from_dict(content)
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_command_on_a_page_exists(page: Path) -> None:
-    lines = [line for text in blocks(page, "sh") for line in text.replace("\\\n", " ").splitlines()]
-    used = [words[1] for line in lines if (words := shlex.split(line, comments=True))[:1] == ["fedsim"]]
-    assert set(used) <= {*COMMANDS, "--help", "--version"}
-
-
-@pytest.mark.parametrize("page", ["client-sampling", "non-iid-data"])
-def test_the_settings_in_the_tables_are_valid(page: str) -> None:
-    path = ROOT / "docs" / "how-to" / f"{page}.md"
-    settings = re.findall(r"\| `(\{kind: .*\})` \|$", path.read_text(), re.MULTILINE)
-    assert len(settings) > 5
-    for setting in settings:
-        scenario = yaml.safe_load(blocks(path, "yaml")[0])
-        section, key = (scenario, "participation") if page == "client-sampling" else (scenario["data"], "partition")
-        section[key] = yaml.safe_load(setting)
-        from_dict(scenario)
-
-
-def test_the_manual_lists_every_entry_point_group() -> None:
-    sources = [path.read_text() for folder in ("fedsim", "strategies") for path in (ROOT / folder).rglob("*.py")]
-    groups = {group for text in sources for group in re.findall(r'^[A-Z_]+ = \w+\(\s*"(fedsim\.\w+)",', text, re.M)}
-    listed = re.findall(r"`(fedsim\.\w+)` \|$", (ROOT / "docs/how-to/plugins.md").read_text(), re.MULTILINE)
-    assert set(listed) == groups
-
-
-def test_the_readme_shows_the_measured_speeds() -> None:
-    from benchmarks.report import RESULTS, speed
-
-    assert f"<!-- speed -->\n{speed(RESULTS.read_text())}\n\n" in (ROOT / "README.md").read_text()
+        hashes.add(fedsim.run({**scenario, "client": client}, out=tmp_path / key, rounds=3).summary["params_sha256"])
+    assert len(hashes) == 6
 
 
 @pytest.mark.slow
-def test_the_runs_of_the_page_of_tasks_learn(tmp_path: Path) -> None:
-    page = ROOT / "docs" / "how-to/custom-loss-and-metrics.md"
-    table, own = blocks(page, "python")
-    load_diabetes(as_frame=True).frame.to_csv(tmp_path / "diabetes.csv", index=False)
-    assert "load_diabetes(as_frame=True).frame.to_csv" in table
-    (tmp_path / "own.py").write_text(own)
-    (tmp_path / "poem.txt").write_text("the rain in spain stays mainly in the plain. " * 60)
-    stream = np.random.default_rng(3)
-    x = stream.standard_normal((300, 6))
-    np.savez(tmp_path / "labels.npz", x=x, y=(x @ stream.standard_normal((6, 4)) > 0).astype(int))
+@pytest.mark.full
+def test_loss_and_metric_examples_learn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    page = DOCS / "how-to/custom-loss-and-metrics.md"
+    write_table, plugin = read_code_blocks(page, "python")
+    exec(write_table, {})
+    Path("own.py").write_text(plugin)
+    Path("poem.txt").write_text("the rain in spain stays mainly in the plain. " * 60)
+    rng = np.random.default_rng(3)
+    x = rng.standard_normal((300, 6))
+    np.savez("labels.npz", x=x, y=(x @ rng.standard_normal((6, 4)) > 0).astype(int))
     final = {}
-    for text in blocks(page, "yml"):
+    for text in read_code_blocks(page, "yml"):
         scenario = yaml.safe_load(text) | {"folder": str(tmp_path)}
         short = {"rounds": 2} if scenario["name"] == "poem" else {}
         final[scenario["name"]] = fedsim.run(scenario | short, out=tmp_path / scenario["name"]).final

@@ -17,31 +17,31 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.browser
 @pytest.mark.slow
 @pytest.mark.full
-def test_every_formula_is_set_and_nothing_is_fetched_from_elsewhere(tmp_path: Path) -> None:
+def test_formulas_render_without_network_requests(tmp_path: Path) -> None:
     command = ["mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True, env=os.environ | {"NO_MKDOCS_2_WARNING": "1"})
     pages = [
         path.relative_to(tmp_path) for path in tmp_path.rglob("*.html") if 'class="arithmatex"' in path.read_text()
     ]
     assert Path("concepts.html") in pages
-    asked: list[str] = []
+    requested: list[str] = []
     with files(tmp_path) as address, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=browser_program(), args=[*OPTIONS], timeout=BUSY_MS)
-        opened = browser.new_page(viewport={"width": 390, "height": 844})
-        opened.on("request", lambda request: asked.append(request.url))
+        tab = browser.new_page(viewport={"width": 390, "height": 844})
+        tab.on("request", lambda request: requested.append(request.url))
         for page in pages:
-            opened.goto(f"{address}/{page}")
-            formulas = opened.locator(".arithmatex").count()
-            assert opened.locator(".arithmatex > .katex, .arithmatex > .katex-display").count() == formulas > 0, page
-            assert opened.locator(".katex-error").count() == 0, page
-            assert opened.evaluate("document.documentElement.scrollWidth <= innerWidth"), page
+            tab.goto(f"{address}/{page}")
+            formulas = tab.locator(".arithmatex").count()
+            assert tab.locator(".arithmatex > .katex, .arithmatex > .katex-display").count() == formulas > 0, page
+            assert tab.locator(".katex-error").count() == 0, page
+            assert tab.evaluate("document.documentElement.scrollWidth <= innerWidth"), page
         browser.close()
-    assert all(url.startswith((address, "data:")) for url in asked)
-    assert any(url.endswith(".woff2") for url in asked)
+    assert all(url.startswith((address, "data:")) for url in requested)
+    assert any(url.endswith(".woff2") for url in requested)
 
 
 @pytest.mark.slow
-def test_the_build_command_of_the_gate_fails_on_a_broken_link(tmp_path: Path) -> None:
+def test_mkdocs_step_of_check_fails_on_a_broken_link(tmp_path: Path) -> None:
     (options,) = re.findall(r"^ *step .* mkdocs build (.*) --site-dir", (ROOT / "check").read_text(), re.MULTILINE)
     (tmp_path / "mkdocs.yml").write_text("site_name: test\n")
     (tmp_path / "docs").mkdir()
