@@ -103,7 +103,7 @@ def real(strategy: str, sums: int, hosts: int) -> tuple[float, float, int]:
 
 
 def main() -> None:
-    """Print the tables of docs/explanation/communication-cost.md."""
+    """Print the server times for benchmarks/results.md."""
     argparse.ArgumentParser(description=__doc__.splitlines()[0]).parse_args()
     sys.stdout.write(
         "| nodes | d | messages | bytes | bytes by the formula | driver, ms |\n|--:|--:|--:|--:|--:|--:|\n"

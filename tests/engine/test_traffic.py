@@ -1,4 +1,4 @@
-"""The traffic of a round follows the formulas in docs/explanation/communication-cost.md."""
+"""The traffic of a round follows the formulas in docs/how-to/performance.md."""
 
 from __future__ import annotations
 

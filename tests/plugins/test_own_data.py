@@ -38,7 +38,7 @@ def test_every_form_of_the_page_runs(tmp_path: Path) -> None:
     assert found.final["test_accuracy"] > 0.5
     (tmp_path / "data.py").write_text("\n\n".join(others))
     sections = [one for one in re.findall(r"`data: (\{.*?\})`", PAGE, re.DOTALL) if "hub" not in one]
-    assert len(sections) == len(others) == 4
+    assert len(sections) == len(others) == 2
     for number, section in enumerate(sections):
         file = tmp_path / f"s{number}.yaml"
         task = "task: {loss: mse}\n" if "price" in section else ""
