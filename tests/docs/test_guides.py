@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import socket
 from pathlib import Path
 
 import pytest
@@ -78,7 +79,10 @@ def test_troubleshooting_examples_give_their_exit_codes(
     code: int, command: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     Path("s.yaml").write_text(read_code_blocks(TROUBLESHOOTING, "yaml")[0])
-    assert main([*shlex.split(command)[1:], "--quiet"]) == code
+    with socket.socket() as closed_port:  # A port of our own that refuses connections.
+        closed_port.bind(("127.0.0.1", 0))
+        command = command.replace("127.0.0.1:1'", f"127.0.0.1:{closed_port.getsockname()[1]}'")
+        assert main([*shlex.split(command)[1:], "--quiet"]) == code
     message = capfd.readouterr().err
     assert message.strip()
     assert "Traceback" not in message
