@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedsim.member_aliases import accept_old_keyword, add_member_aliases
+from fedsim.member_aliases import add_keyword_alias, add_member_aliases
 from fedsim.renamed import RENAMED
 
 MOVED = {
@@ -278,8 +278,7 @@ def _add_old_names(module: ModuleType) -> None:
         owner, dot, member = name.partition(".")
         if name.endswith(")"):
             function, _, keyword = (member or owner).removesuffix(")").partition("(")
-            holder = space[owner] if dot else module
-            setattr(holder, function, accept_old_keyword(getattr(holder, function), keyword, target))
+            add_keyword_alias(space[owner] if dot else module, function, keyword, target)
         elif dot and ":" in target:
             setattr(space[owner], member, _MovedMethod(target))
         elif dot:

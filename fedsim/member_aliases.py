@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import wraps
-from inspect import isroutine
+from inspect import getattr_static, isroutine
 from typing import Any
 
 _NO_VALUE: Any = object()
@@ -68,7 +68,8 @@ def add_member_aliases(base: type[Any], new_names: Mapping[str, str]) -> None:
 
 def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
     """Give `cls` both names of a member if the definition that it uses, its own or a mixin's, has only one."""
-    members = next((vars(owner) for owner in cls.__mro__ if old in vars(owner) or new in vars(owner)), {})
+    namespaces: list[Mapping[str, Any]] = [vars(owner) for owner in cls.__mro__]
+    members = next((namespace for namespace in namespaces if old in namespace or new in namespace), {})
     if old in members and new in members:
         return
     defined, missing = (old, new) if old in members else (new, old)
@@ -77,7 +78,20 @@ def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
     type.__setattr__(cls, missing, (MethodAlias if is_method else AttributeAlias)(defined, value))
 
 
-def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:
+def add_keyword_alias(holder: Any, name: str, old: str, new: str) -> None:
+    """Let the function `name` of a module or class, and every alias of it, accept the old name of a keyword."""
+    definition = getattr_static(holder, name)
+    if isinstance(definition, classmethod | staticmethod):
+        definition = type(definition)(_accept_old_keyword(definition.__func__, old, new))
+    else:
+        definition = _accept_old_keyword(definition, old, new)
+    setattr(holder, name, definition)
+    for alias in vars(holder).values():
+        if isinstance(alias, MethodAlias) and alias.name == name:
+            alias.value = definition
+
+
+def _accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:
     """Return a function that also accepts the old name of a keyword argument.
 
     The old name takes precedence, because `dataclasses.replace` passes it together with the field's current value.

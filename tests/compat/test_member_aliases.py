@@ -10,7 +10,7 @@ from typing import ClassVar
 import cloudpickle
 import pytest
 
-from fedsim.member_aliases import accept_old_keyword, add_member_aliases
+from fedsim.member_aliases import add_keyword_alias, add_member_aliases
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +32,7 @@ class BuiltIn(Base):
         return 10
 
 
-BuiltIn.__init__ = accept_old_keyword(BuiltIn.__init__, "coins", "is_independent")
+add_keyword_alias(BuiltIn, "__init__", "coins", "is_independent")
 add_member_aliases(
     Base, {"outputs": "count_outputs", "least": "min_size", "remembers": "stores_updates", "coins": "is_independent"}
 )
@@ -90,6 +90,20 @@ def test_old_keywords_construct_and_replace_a_frozen_dataclass():
     assert BuiltIn(coins=True) == replace(BuiltIn(), coins=True) == BuiltIn(is_independent=True) != BuiltIn()
     with pytest.raises(FrozenInstanceError):
         BuiltIn().coins = True
+
+
+def test_an_old_keyword_works_with_both_names_of_a_class_method():
+    class Axis:
+        @classmethod
+        def from_values(cls, integer_ticks=False):
+            return cls, integer_ticks
+
+    class LogAxis(Axis):
+        pass
+
+    add_member_aliases(Axis, {"around": "from_values"})
+    add_keyword_alias(Axis, "from_values", "whole", "integer_ticks")
+    assert LogAxis.around(whole=True) == LogAxis.from_values(whole=True) == (LogAxis, True)
 
 
 def test_instance_attributes_can_be_assigned_under_either_name():
