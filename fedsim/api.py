@@ -19,20 +19,26 @@ if TYPE_CHECKING:
     from fedsim.analysis.phase.map import PhaseMap
     from fedsim.core import Rule
     from fedsim.engine.run.run import Run
-    from fedsim.metrics.sinks.base import Sink
     from fedsim.study.sweep import Sweep
 
 log = logging.getLogger(__name__)
 
 LOADER = "fedsim.plugins.reference"
-"""The module that imports plugin files."""
+"""The name of the module that imports plugin files. If it is on the call stack, a plugin file is being imported."""
 
 
 def read(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Mapping[str, Any]) -> Scenario:
     """Return a validated scenario from a file, a mapping or a `Scenario`, with overrides applied.
 
-    `strategy__beta=0.3` overrides `strategy.beta`. Values can be Python or NumPy numbers, arrays, paths, strings, and
-    config objects such as a rule.
+    Parameters
+    ----------
+    source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
+    overrides : new values by key, with two underscores for a dot: `strategy__beta` sets `strategy.beta`. Values can be
+        Python or NumPy numbers, arrays, paths, strings, and config objects such as an aggregation rule.
+
+    Raises
+    ------
+    ScenarioError : the scenario is invalid. The error lists all problems.
     """
     options = to_dotted_overrides(overrides)
     if isinstance(source, Scenario):
@@ -57,7 +63,7 @@ def _reject_call_during_import() -> None:
 
 
 def to_dotted_overrides(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    """Convert keyword arguments to (dotted key, value) overrides.
+    """Convert keyword arguments such as `client__lr=0.1` to pairs of a scenario key (`client.lr`) and a value.
 
     >>> to_dotted_overrides({"strategy__beta": 0.3, "loss": "mse", "metrics": ["mae"]})
     [('strategy.beta', 0.3), ('task.loss', 'mse'), ('task.metrics', ['mae'])]
@@ -66,12 +72,12 @@ def to_dotted_overrides(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
 
 
 SHORT = {"loss": "task.loss", "client_work": "client.work"}
-"""Keywords that are shorthands for dotted keys."""
+"""The keyword arguments of `fedsim.run` that are short for a dotted scenario key, with that key."""
 
 
 def _to_dotted_key(name: str, value: Any) -> str:
-    listed = isinstance(value, Sequence) and not isinstance(value, str)
-    return "task.metrics" if name == "metrics" and listed else SHORT.get(name, name).replace("__", ".")
+    is_list = isinstance(value, Sequence) and not isinstance(value, str)
+    return "task.metrics" if name == "metrics" and is_list else SHORT.get(name, name).replace("__", ".")
 
 
 def run(
@@ -120,16 +126,17 @@ def run(
     from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.engine.round.callbacks import Callbacks
 
-    scenario, listeners = read(source, overrides), Callbacks.from_argument(callbacks)
+    scenario, user_callbacks = read(source, overrides), Callbacks.from_argument(callbacks)
     for warning in warnings(scenario, alone=True):
         log.warning("%s", warning)
-    place = None if out is None else os.fspath(out)
+    folder = None if out is None else os.fspath(out)
     with prestart_fork_server(scenario) as fork_server:
         from fedsim.engine.run.run import execute
+        from fedsim.metrics.sinks.console import ConsoleSink
 
-        sinks = [_create_progress_sink()] if verbose else ()
+        sinks = [ConsoleSink(_create_console())] if verbose else ()
         return execute(
-            scenario, out=place, overwrite=overwrite, sinks=sinks, callbacks=listeners, fork_server=fork_server
+            scenario, out=folder, overwrite=overwrite, sinks=sinks, callbacks=user_callbacks, fork_server=fork_server
         )
 
 
@@ -137,12 +144,6 @@ def _create_console() -> Console:
     from rich.console import Console
 
     return Console()
-
-
-def _create_progress_sink() -> Sink:
-    from fedsim.metrics.sinks.console import ConsoleSink
-
-    return ConsoleSink(_create_console())
 
 
 def compare(
@@ -201,8 +202,8 @@ def compare(
     --------
     ::
 
-        found = fedsim.compare("scenarios/quickstart.yaml", ["fedavg", "fedstale:beta=0.3"], seeds=5)
-        found.table["test_accuracy_difference"]
+        result = fedsim.compare("scenarios/quickstart.yaml", ["fedavg", "fedstale:beta=0.3"], seeds=5)
+        result.table["test_accuracy_difference"]
     """
     _reject_call_during_import()
     from fedsim.study.compare import compare as run_all
@@ -211,12 +212,12 @@ def compare(
     from fedsim.study.search.tuning import Asked
     from fedsim.study.strategies import read_with_strategies
 
-    lines = strategies
+    variants = strategies
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
     if personalization is not None:
-        lines, changes = add_personal_variants(source, lines, personalization, changes)
+        variants, changes = add_personal_variants(source, variants, personalization, changes)
     return run_all(
-        read_with_strategies(source, lines, changes),
+        read_with_strategies(source, variants, changes),
         seeds=seeds,
         out=None if out is None else os.fspath(out),
         baseline=baseline,
@@ -271,15 +272,15 @@ def sweep(
     --------
     ::
 
-        found = fedsim.sweep("scenario.yaml", model=Net, sweep={"model.hidden": [16, 64], "seed": [1, 2, 3]})
-        found.table
+        result = fedsim.sweep("scenario.yaml", model=Net, sweep={"model.hidden": [16, 64], "seed": [1, 2, 3]})
+        result.table
     """
     _reject_call_during_import()
     from fedsim.study.sweep import sweep as run_all
 
-    place = None if out is None else os.fspath(out)
+    folder = None if out is None else os.fspath(out)
     return run_all(
-        source, to_dotted_overrides(overrides), out=place, parallel=parallel, lanes=lanes, overwrite=overwrite
+        source, to_dotted_overrides(overrides), out=folder, parallel=parallel, lanes=lanes, overwrite=overwrite
     )
 
 
@@ -301,7 +302,10 @@ def phase(
     verbose: bool = False,
     **overrides: Any,
 ) -> PhaseMap:
-    """Map the strategy with the lowest update error over two settings, and test the region borders by training.
+    """Compute a phase diagram: which strategy has the lowest update error at each point of a grid of two settings.
+
+    The update error is the squared bias plus the variance of the server's update. Where the best strategy changes
+    between neighboring cells, fedsim checks the prediction by training both strategies.
 
     Parameters
     ----------
@@ -331,8 +335,8 @@ def phase(
     --------
     ::
 
-        found = fedsim.phase("s.yaml", {"data.partition.alpha": [0.1, 1, 10]}, "client.batch_size=2..32", grid="3x4")
-        found.table.query("least")
+        result = fedsim.phase("s.yaml", {"data.partition.alpha": [0.1, 1, 10]}, "client.batch_size=2..32", grid="3x4")
+        result.table.query("least")
     """
     _reject_call_during_import()
     from fedsim.study.axes import build_axis, parse_grid
@@ -341,12 +345,12 @@ def phase(
     from fedsim.study.seeds import seed_numbers
 
     columns, rows = parse_grid(grid)
-    across, up = build_axis("x", x, columns), build_axis("y", y, rows)
+    x_axis, y_axis = build_axis("x", x, columns), build_axis("y", y, rows)
     scenario = read_family(source, family, to_dotted_overrides(overrides))
     return run_all(
         scenario,
-        across,
-        up,
+        x_axis,
+        y_axis,
         seeds=seed_numbers(seeds, scenario.seed),
         updates=updates,
         probes=probes,
@@ -367,7 +371,7 @@ def resume(
     out: str | os.PathLike[str] | None = None,
     **objects: Any,
 ) -> Run:
-    """Continue a run. The results are bitwise identical to those of a run that never stopped.
+    """Continue a run from its last checkpoint. The results are bitwise identical to those of an uninterrupted run.
 
     Parameters
     ----------
@@ -387,6 +391,13 @@ def resume(
     ScenarioError : there is no run, an object differs from the original one, or an input file has changed.
     NoCheckpointError : none of the run's checkpoints is usable.
     FedsimError : the run fails for another reason, as in `run`.
+
+    Examples
+    --------
+    ::
+
+        run = fedsim.run("scenarios/quickstart.yaml", rounds=20, checkpoint={"every": 10})
+        longer = fedsim.resume(run.folder, rounds=40)
     """
     _reject_call_during_import()
     from fedsim.engine.run.bucket import run_folder_of

@@ -8,8 +8,9 @@ from __future__ import annotations
 import os
 
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-"""Set only in processes that fedsim starts. With one thread, results do not depend on the number of cores, and
-forking is safe.
+"""The environment variables that limit numerical libraries to one thread, in the processes that fedsim starts.
+
+With one thread, results do not depend on the number of cores, and forking is safe.
 """
 
 EARLY = {
@@ -18,10 +19,13 @@ EARLY = {
     "FLWR_TELEMETRY_ENABLED": "0",  # Read when Flower is imported. Flower sends telemetry by default.
     "FLWR_DISABLE_UPDATE_CHECK": "1",
 }
-"""Set in every process, including the user's."""
+"""The environment variables that `import fedsim` sets in every process, including the user's own."""
 
 
 def set_early() -> None:
-    """Set the `EARLY` variables that are not set yet. Call this before any computation and before importing Flower."""
+    """Set the environment variables that MKL, cuBLAS and Flower read only once, unless the user has set them.
+
+    Call this before any computation and before importing Flower.
+    """
     for name, value in EARLY.items():
         os.environ.setdefault(name, value)

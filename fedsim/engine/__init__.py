@@ -1,1 +1,1 @@
-"""One run: assemble it from a scenario, loop over its rounds, write checkpoints and results, and resume it."""
+"""Execute a simulation: build it from a scenario, run its rounds, write checkpoints and results, and resume it."""

@@ -26,7 +26,7 @@ from fedsim.scenario import Scenario, load
 
 
 def apps(folder: Path) -> tuple[ServerApp, ClientApp]:
-    """Return the ServerApp and the ClientApp.
+    """Create the Flower ServerApp and ClientApp that run a fedsim scenario under `flwr run`.
 
     Select the run with `--run-config 'scenario="FILE" set="strategy.beta=0.3 seed=2" out="DIR"'`. A relative scenario
     path is looked up in the working directory, and then in `folder`, where the app is installed.
@@ -35,7 +35,7 @@ def apps(folder: Path) -> tuple[ServerApp, ClientApp]:
 
     @server_app.main()
     def main(grid: Grid, context: Context) -> None:
-        _run(_load_scenario(folder, *_read_run_config(context)), grid, context)
+        _run_scenario(_load_scenario(folder, *_read_run_config(context)), grid, context)
 
     return server_app, NodeApp(
         lambda context: _create_host(folder, *_read_run_config(context)),
@@ -49,7 +49,7 @@ def _read_run_config(context: Context) -> tuple[str, str]:
 
 @lru_cache(maxsize=1)
 def _load_scenario(folder: Path, name: str, overrides: str) -> Scenario:
-    path = next((place for place in (Path(name), folder / name) if place.is_file()), None)
+    path = next((candidate for candidate in (Path(name), folder / name) if candidate.is_file()), None)
     if path is None:
         raise ScenarioError(f"scenario: the file {name} was not found in {Path.cwd()} or in {folder}")
     options = shlex.split(overrides)
@@ -68,7 +68,7 @@ def _create_host(folder: Path, name: str, overrides: str) -> Host:
     return Host(experiment.host_plan(), experiment.data, range(experiment.num_nodes))
 
 
-def _run(scenario: Scenario, grid: Grid, context: Context) -> None:
+def _run_scenario(scenario: Scenario, grid: Grid, context: Context) -> None:
     run = execute(scenario, out=str(context.run_config.get("out", "")) or None, flower=grid)
     log(INFO, "%s: %s, %d rounds, %s", scenario.name, run.status, run.summary["rounds"], run.summary["params_sha256"])
     log(INFO, "results in %s", run.folder.absolute())

@@ -38,10 +38,11 @@ from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.shorthands.fedprox import FedProx
 
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-"""The name suffixes of arrays that are averaged over the participants instead of being passed to the rule."""
+"""The names of batch norm's buffers, which are averaged over the participants and bypass the aggregation rule."""
 EXAMPLES = "num-examples"
-SETTLED_S, PAUSE_S = 3.0, 0.1
-"""Seconds without a new connection after which the wait for nodes ends, and seconds between polls."""
+SETTLED_S = 3.0
+"""Before round 1, the server stops waiting for more Flower nodes when none has connected for this many seconds."""
+PAUSE_S = 0.1
 
 
 def strategy(
@@ -81,37 +82,49 @@ def strategy(
     Raises
     ------
     ScenarioError : an option is unknown or invalid, or the rule needs more from the clients than ordinary training.
+
+    Examples
+    --------
+    In the main function of your ServerApp::
+
+        strategy = fedsim.flower.strategy("fedstale", beta=0.5, probabilities=0.5, num_clients=10, seed=1)
+        result = strategy.start(grid=grid, initial_arrays=ArrayRecord(model.state_dict()), num_rounds=20)
     """
-    drawn = isinstance(probabilities, float | int) or not (probabilities is None or isinstance(probabilities, str))
-    given = list(map(float, probabilities)) if isinstance(probabilities, Sequence) and drawn else probabilities
+    is_numeric = isinstance(probabilities, float | int) or not (probabilities is None or isinstance(probabilities, str))
+    given = list(map(float, probabilities)) if isinstance(probabilities, Sequence) and is_numeric else probabilities
     if participation is None:
-        participation = {"kind": "bernoulli", "probabilities": given} if drawn else {"kind": "full"}
-    elif drawn:
+        participation = {"kind": "bernoulli", "probabilities": given} if is_numeric else {"kind": "full"}
+    elif is_numeric:
         options["probabilities"] = [given] * num_clients if isinstance(given, float | int) else given
-    if probabilities is not None and not drawn:
+    if probabilities is not None and not is_numeric:
         options["probabilities"] = probabilities
     if options.get("server_noise", getattr(name, "server_noise", 0.0)):
         text = "the noise needs a bound on the updates, but a ClientApp's updates are not clipped; remove this option"
         raise ScenarioError(f"strategy.server_noise: {text}")
-    found = _build_minimal_scenario(name, num_clients, participation, seed, options)
-    rule = found.strategy
-    called = rule.name
+    scenario = _build_minimal_scenario(name, num_clients, participation, seed, options)
+    rule = scenario.strategy
+    rule_name = rule.name
     if not isinstance(rule, Rule):
-        raise ScenarioError(f"strategy: {called} is not an aggregation rule for one server model; use one like fedavg")
+        raise ScenarioError(
+            f"strategy: {rule_name} is not an aggregation rule for one server model; use one like fedavg"
+        )
     if rule.corrected_by() is not None or not rule.idle:
-        raise ScenarioError(f"strategy: {called} needs client-side hooks, which a ClientApp lacks; use `fedsim run`")
+        raise ScenarioError(f"strategy: {rule_name} needs client-side hooks, which a ClientApp lacks; use `fedsim run`")
     if isinstance(rule, FedProx):
         text = "add the proximal term in the ClientApp and use fedavg"
-        raise ScenarioError(f"strategy: {called} changes the clients' objective, which the ClientApp controls; {text}")
+        raise ScenarioError(
+            f"strategy: {rule_name} changes the clients' objective, which the ClientApp controls; {text}"
+        )
     if rule.needs_steps:
         raise ScenarioError(
-            f"strategy: {called} needs the number of local steps, which a ClientApp does not report; use `fedsim run`"
+            f"strategy: {rule_name} needs the number of local steps, which a ClientApp does not report; "
+            "use `fedsim run`"
         )
     if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
         raise ScenarioError("strategy.weights: 'examples' requires num_examples, with one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
-    process = found.participation.process(World(seed, num_clients))
-    weights, is_bernoulli = objective_weights(rule.weights, examples), is_independent_bernoulli(found.participation)
+    process = scenario.participation.process(World(seed, num_clients))
+    weights, is_bernoulli = objective_weights(rule.weights, examples), is_independent_bernoulli(scenario.participation)
     population = Population(examples, weights, process.probabilities, seed=seed, coins=is_bernoulli)
     return ServerSide(rule, population, process.cohort, FedAvg(1.0, fraction_evaluate, 1, 1, 1))
 
@@ -135,30 +148,35 @@ def _build_minimal_scenario(
 
 
 class ServerSide(RuleStrategy):
-    """A Flower strategy that applies a rule to the full models that clients return. See `strategy`."""
+    """A Flower strategy for your own ServerApp that aggregates the clients' models with one of fedsim's rules.
+
+    Create it with `fedsim.flower.strategy`.
+    """
 
     def __init__(self, rule: Rule, population: Population, choose: Callable[[int], Ids], evaluation: FedAvg) -> None:
-        super().__init__(rule, population, self._select_connected, 1, variance=False)
-        self._choose, self._evaluation = choose, evaluation
-        self._numbers: dict[int, int] = {}
-        self._present: set[int] = set()
+        super().__init__(rule, population, self._choose_connected, 1, variance=False)
+        self._sample_clients, self._evaluation = choose, evaluation
+        self._client_of_node: dict[int, int] = {}
+        self._connected_clients: set[int] = set()
         self._model: _ModelLayout | None = None
         self._node: Node | None = None
 
     def summary(self) -> None:
-        """Log the rule's name and the number of clients."""
+        """Log the aggregation rule and the number of clients when Flower starts the strategy."""
         log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
 
-    def _select_connected(self, round: int) -> Ids:
+    def _choose_connected(self, round: int) -> Ids:
         """Return a round's participants: the sampled clients that are connected."""
-        return np.array([client for client in self._choose(round).tolist() if client in self._present], np.int64)
+        return np.array(
+            [client for client in self._sample_clients(round).tolist() if client in self._connected_clients], np.int64
+        )
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Ask the clients that take part to train, as FedAvg would."""
+        """Build the training messages for this round's participants, in the same format as Flower's FedAvg."""
         self._update_connected(grid, wait=self._model is None)
-        if self._model is None or server_round == 1:  # `start` may be called again, with other arrays
+        if self._model is None or server_round == 1:  # `start` may be called again, with other arrays.
             self._model = _ModelLayout.from_arrays(arrays)
             self.layout, self.buffers = self._model.layout, self._model.layout.buffers.size
             self.begin(self._model.flatten(arrays))
@@ -166,70 +184,72 @@ class ServerSide(RuleStrategy):
             size = self.layout.size
             # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
             self._node = Node(0, _ReceivedUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
-        assert self.state is not None, "begun above"
+        assert self.state is not None, "the first call initializes the state"
         self._task = self.choose_tasks(server_round).get(0)
         config["server-round"] = server_round
-        content = RecordDict({"arrays": self._model.record(self.state.params), "config": config})
-        ids = {client: node for node, client in self._numbers.items()}
+        content = RecordDict({"arrays": self._model.to_record(self.state.params), "config": config})
+        ids = {client: node for node, client in self._client_of_node.items()}
         clients = [] if self._task is None else self._task.clients.tolist()
         return [Message(content, dst_node_id=ids[client], message_type=MessageType.TRAIN) for client in clients]
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Compute the rule's sums from the replies, and update the model. An invalid reply counts as an absence."""
-        model, state, came = self._model, self.state, list(replies)
-        assert model is not None, "configure comes first"
-        assert state is not None, "configure comes first"
-        inner: list[Reply] = []
-        good = []
+        """Aggregate the clients' trained models into a new global model. A client with an invalid reply is skipped."""
+        model, state, messages = self._model, self.state, list(replies)
+        assert model is not None, "`configure_train` must be called first"
+        assert state is not None, "`configure_train` must be called first"
+        node_replies: list[Reply] = []
+        valid_contents = []
         if self._task is not None and self._node is not None:
-            deltas, lost = {}, dict.fromkeys(self._task.clients.tolist(), "did not answer")
-            for reply in came:
-                client = self._numbers[reply.metadata.src_node_id]
-                moved, problem = (None, reply.error.reason) if reply.has_error() else model.read_reply(reply.content)
-                if moved is None:
-                    lost[client] = str(problem)
+            deltas, problems = {}, dict.fromkeys(self._task.clients.tolist(), "did not answer")
+            for reply in messages:
+                client = self._client_of_node[reply.metadata.src_node_id]
+                trained, problem = (None, reply.error.reason) if reply.has_error() else model.read_reply(reply.content)
+                if trained is None:
+                    problems[client] = str(problem)
                 else:
-                    del lost[client]
-                    deltas[client] = moved, moved[: model.layout.size] - state.params[: model.layout.size]
-                    good.append(reply.content)
-            for client, problem in sorted(lost.items()):
+                    del problems[client]
+                    deltas[client] = trained, trained[: model.layout.size] - state.params[: model.layout.size]
+                    valid_contents.append(reply.content)
+            for client, problem in sorted(problems.items()):
                 log(WARNING, "client %d is skipped in round %d: %s", client, server_round, problem)
-            struck = tuple(Failure(client, "raised", problem) for client, problem in sorted(lost.items()))
-            arrived: Any = self._node.trainer
-            arrived.deltas = deltas
-            inner = [self._node.train(replace(self._task, struck=struck))]
-        self.step(server_round, inner)
-        assert self.state is not None, "a round ends in a state"
-        return model.record(self.state.params), aggregate_metricrecords(good, EXAMPLES) if good else None
+            failures = tuple(Failure(client, "raised", problem) for client, problem in sorted(problems.items()))
+            trainer: Any = self._node.trainer
+            trainer.deltas = deltas
+            node_replies = [self._node.train(replace(self._task, struck=failures))]
+        self.step(server_round, node_replies)
+        assert self.state is not None, "`step` sets the state"
+        return model.to_record(self.state.params), aggregate_metricrecords(
+            valid_contents, EXAMPLES
+        ) if valid_contents else None
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Ask for an evaluation as FedAvg does."""
+        """Build the messages for evaluating the global model on the clients, as Flower's FedAvg does."""
         return self._evaluation.configure_evaluate(server_round, arrays, config, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Average the evaluation metrics as FedAvg does."""
+        """Average the clients' evaluation metrics, as Flower's FedAvg does."""
         return self._evaluation.aggregate_evaluate(server_round, replies)
 
     def _update_connected(self, grid: Grid, *, wait: bool) -> None:
         """Update the set of connected clients, and assign numbers to new nodes."""
-        there, count = sorted(grid.get_node_ids()), self.population.num_clients
-        quiet = time.monotonic()
-        wait = wait and not isinstance(grid, FixedGrid)  # on fedsim's own grids, a missing node is absent on purpose
-        while wait and len(there) < count and (not there or time.monotonic() - quiet < SETTLED_S):
+        node_ids, count = sorted(grid.get_node_ids()), self.population.num_clients
+        last_change = time.monotonic()
+        wait = wait and not isinstance(grid, FixedGrid)  # On fedsim's own grids, a missing node is absent on purpose.
+        while wait and len(node_ids) < count and (not node_ids or time.monotonic() - last_change < SETTLED_S):
             time.sleep(PAUSE_S)
-            now = sorted(grid.get_node_ids())
-            quiet = quiet if now == there else time.monotonic()
-            there = now
-        if self._model is None and len(there) > count:
-            log(WARNING, "%d nodes are connected, but num_clients is %d; the others are ignored", len(there), count)
-        for node in there:
-            if node not in self._numbers and len(self._numbers) < count:
-                self._numbers[node] = _get_client_number(grid, node, self._numbers, count)
-        self._present = {self._numbers[node] for node in there if node in self._numbers}
+            current_ids = sorted(grid.get_node_ids())
+            last_change = last_change if current_ids == node_ids else time.monotonic()
+            node_ids = current_ids
+        if self._model is None and len(node_ids) > count:
+            log(WARNING, "%d nodes are connected, but num_clients is %d; the others are ignored", len(node_ids), count)
+        for node in node_ids:
+            if node not in self._client_of_node and len(self._client_of_node) < count:
+                self._client_of_node[node] = _get_client_number(grid, node, self._client_of_node, count)
+        self._connected_clients = {self._client_of_node[node] for node in node_ids if node in self._client_of_node}
 
 
 def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
@@ -248,14 +268,16 @@ class _ModelLayout:
 
     @classmethod
     def from_arrays(cls, record: ArrayRecord) -> _ModelLayout:
-        """Return the layout of a model."""
-        held = {name: array.numpy() for name, array in record.items()}
-        kept = {name: values for name, values in held.items() if name.rpartition(".")[2] in STATISTICS}
-        kept |= {name: values for name, values in held.items() if values.dtype.kind != "f"}
-        own = {name: values.shape for name, values in held.items() if name not in kept}
-        sizes = tuple(values.itemsize for values in kept.values())
-        buffers = Buffers(tuple(kept), tuple(values.shape for values in kept.values()), sizes)
-        return cls(Layout(tuple(own), tuple(own.values()), buffers), {name: v.dtype for name, v in held.items()})
+        """Work out which of a model's named arrays are parameters and which are buffers, and record their shapes."""
+        arrays = {name: array.numpy() for name, array in record.items()}
+        buffer_arrays = {name: values for name, values in arrays.items() if name.rpartition(".")[2] in STATISTICS}
+        buffer_arrays |= {name: values for name, values in arrays.items() if values.dtype.kind != "f"}
+        shapes = {name: values.shape for name, values in arrays.items() if name not in buffer_arrays}
+        sizes = tuple(values.itemsize for values in buffer_arrays.values())
+        buffers = Buffers(tuple(buffer_arrays), tuple(values.shape for values in buffer_arrays.values()), sizes)
+        return cls(
+            Layout(tuple(shapes), tuple(shapes.values()), buffers), {name: v.dtype for name, v in arrays.items()}
+        )
 
     @property
     def _shapes(self) -> dict[str, tuple[int, ...]]:
@@ -263,33 +285,37 @@ class _ModelLayout:
         return dict(zip(layout.names + buffers.names, layout.shapes + buffers.shapes, strict=True))
 
     def flatten(self, record: ArrayRecord) -> Parameters:
-        """Return a model as one vector (d + b,)."""
+        """Concatenate a model's named arrays into one float32 vector: the parameters, followed by the buffers."""
         parts = [record[name].numpy().astype(np.float32).reshape(-1) for name in self._shapes]
-        joined: Parameters = np.concatenate(parts)
-        return joined
+        flat: Parameters = np.concatenate(parts)
+        return flat
 
     def read_reply(self, content: RecordDict) -> tuple[Parameters | None, str]:
-        """Return (model, "") for a valid reply, and (None, reason) for an invalid one."""
-        found = list(content.array_records.values())
-        if len(found) != 1:
-            return None, f"the reply holds {len(found)} ArrayRecords"
+        """Read a client's trained model from its reply. Return (model, ""), or (None, reason) if it is invalid."""
+        records = list(content.array_records.values())
+        if len(records) != 1:
+            return None, f"the reply holds {len(records)} ArrayRecords instead of one"
         for name, shape in self._shapes.items():
-            if name not in found[0] or tuple(found[0][name].shape) != shape:
+            if name not in records[0] or tuple(records[0][name].shape) != shape:
                 return None, f"the reply's array {name} is missing or does not have the shape {shape}"
         if not any(EXAMPLES in record for record in content.metric_records.values()):
             return None, f"the reply's metrics do not hold {EXAMPLES!r}"
-        flat = self.flatten(found[0])
-        return (flat, "") if np.isfinite(flat).all() else (None, "the reply's arrays are not finite")
+        flat = self.flatten(records[0])
+        return (
+            (flat, "")
+            if np.isfinite(flat).all()
+            else (None, "the reply's arrays are not finite (they contain NaN or infinity)")
+        )
 
-    def record(self, params: Parameters) -> ArrayRecord:
+    def to_record(self, params: Parameters) -> ArrayRecord:
         """Convert a flat vector to the model's arrays, in their original order and dtypes."""
         starts = np.cumsum([0, *(int(np.prod(shape)) for shape in self._shapes.values())]).tolist()
-        cut = {name: params[starts[k] : starts[k + 1]] for k, name in enumerate(self._shapes)}
-        made = ArrayRecord()
+        slices = {name: params[starts[k] : starts[k + 1]] for k, name in enumerate(self._shapes)}
+        arrays = ArrayRecord()
         for name, dtype in self.dtypes.items():
-            values = cut[name].reshape(self._shapes[name])
-            made[name] = Array(np.array(values if dtype.kind == "f" else np.rint(values), dtype))
-        return made
+            values = slices[name].reshape(self._shapes[name])
+            arrays[name] = Array(np.array(values if dtype.kind == "f" else np.rint(values), dtype))
+        return arrays
 
 
 class _ReceivedUpdates:
@@ -301,10 +327,10 @@ class _ReceivedUpdates:
         self.layout = layout
         self.deltas: Mapping[int, tuple[Parameters, Parameters]] = {}
 
-    def train_lanes(self, params: Any, clients: Ids, round: int, **beside: Any) -> Iterator[LaneResult]:
-        """Yield each client's delta and buffers."""
-        one = np.ones(1, np.int64)
+    def train_lanes(self, params: Any, clients: Ids, round: int, **options: Any) -> Iterator[LaneResult]:
+        """Yield the update and the buffers that each client has sent, as if the client had just trained here."""
+        ones = np.ones(1, np.int64)
         for client in clients.tolist():
-            whole, delta = self.deltas[client]
-            held = whole[None, self.layout.size :] if self.layout.buffers.size else None
-            yield LaneResult(np.array([client]), delta[None].copy(), np.zeros(1), one, one, buffers=held)
+            trained, delta = self.deltas[client]
+            buffers = trained[None, self.layout.size :] if self.layout.buffers.size else None
+            yield LaneResult(np.array([client]), delta[None].copy(), np.zeros(1), ones, ones, buffers=buffers)

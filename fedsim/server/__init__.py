@@ -1,1 +1,1 @@
-"""The server: the Flower `Strategy` that wraps every rule, aggregation, the model update and the probe."""
+"""The server: it aggregates the clients' updates, updates the global model, and measures bias and variance."""

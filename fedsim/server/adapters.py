@@ -1,6 +1,6 @@
-"""The server's part of federated LoRA: measure the aggregation error, update base weights, and pause factors.
+"""The server's part of federated LoRA: measure the aggregation error, update base weights, and freeze one factor.
 
-The strategy aggregates the factors like any other parameters. `AdapterServer` requests the clients' individual updates
+The strategy aggregates the factors like any other parameters. `LoraServer` requests the clients' individual updates
 in addition, and corrects the model after the strategy's step.
 """
 
@@ -24,13 +24,14 @@ from fedsim.models.lora.products import square_norm_of_sum, sum_products
 from fedsim.server.coordinator import AdapterResult, ServerState
 
 UPDATES, MEMORIES = "model.lora.updates", "model.lora.memories"
-"""The reserved names of the requests for the cohort's updates and for all stored updates."""
+"""The names under which the server requests, for LoRA, each participant's update and each client's stored update."""
 
 
 def measure_error(adapters: Adapters, params: Parameters, deltas: Vector, weights: Vector) -> AdapterResult:
-    """Return the squared norms of LoRA's aggregation error E and of the mean product P, over all layers.
+    """Measure the error that comes from averaging the LoRA factors B and A separately instead of their product B A.
 
-    P = sum_i a_i B_i A_i is the mean of the clients' products. E = P - B* A*, where B* and A* are the mean factors.
+    The result holds the squared norms of P and E over all layers. P = sum_i a_i B_i A_i is the weighted mean of the
+    clients' products. The error is E = P - B* A*, where B* and A* are the mean factors.
 
     Parameters
     ----------
@@ -49,20 +50,22 @@ def measure_error(adapters: Adapters, params: Parameters, deltas: Vector, weight
 
 
 def relative_error(result: AdapterResult) -> float:
-    """Return the norm of the aggregation error relative to that of the mean product; 0 if the mean product is 0."""
+    """Return the norm of LoRA's aggregation error divided by the norm of the exact mean product, or 0 if that is 0."""
     return sqrt(result.error_square / result.product_square) if result.product_square else 0.0
 
 
 @dataclass(frozen=True)
 class AdapterServer:
-    """Applies a LoRA method to one server model.
+    """Adds the server-side steps of a federated LoRA method, such as FedEx-LoRA's correction, to each round.
+
+    Some methods train only one of the two LoRA factors in a round. The other factor is called paused.
 
     Attributes
     ----------
-    adapters : the model's adapters.
+    adapters : the model's LoRA adapters.
     rule : the aggregation rule.
-    weights : (N,) the objective weights of the model's clients.
-    members : (N,) their ids in the run.
+    weights : (N,) the objective weights of the clients that train this model.
+    client_ids : (N,) the ids of these clients in the run.
     """
 
     adapters: Adapters
@@ -71,24 +74,30 @@ class AdapterServer:
     members: Ids
 
     def requests(self) -> dict[str, Sent]:
-        """Return the requests that are sent along with the rule's. Clients send nothing more because of them."""
-        asked: dict[str, Sent] = {UPDATES: ClientRows()} if self.adapters.layers else {}
+        """Return the requests for individual client updates that LoRA needs in addition to the aggregation rule's sums.
+
+        They cause no additional simulated traffic.
+        """
+        by_name: dict[str, Sent] = {UPDATES: ClientRows()} if self.adapters.layers else {}
         if self.adapters.lora.moves_base and self.rule.remembers:
-            asked[MEMORIES] = StoredRows()
-        return asked
+            by_name[MEMORIES] = StoredRows()
+        return by_name
 
     def order(self, cohort: Cohort, scale: Vector | None) -> Order:
-        """Return the factors by which clients rescale the paused part of their memories, given `scale` (N,)."""
+        """Tell the participants how to rescale their stored updates of the LoRA factor that is frozen in this round.
+
+        `scale` (N,) holds each client's factor for the change in learning rate, or is None if nothing is rescaled.
+        """
         paused = self.count_paused(cohort.round)
         return Order(numbers={CARRY: scale[cohort.clients]}) if paused and scale is not None else Order()
 
     def count_paused(self, round: int) -> int:
-        """Return the number of entries that clients neither train nor send in a round."""
+        """Return the number of LoRA parameters that are frozen in a round, which clients neither train nor send."""
         paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
         return 0 if paused is None else int(paused.sum())
 
     def mask(self, update: Vector | None, round: int) -> Vector | None:
-        """Return an update (d,) with zeros for the paused factor, which stored updates would otherwise move."""
+        """Set an update (d,) to zero for the LoRA factor that is frozen in a round. Stored updates would move it."""
         paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
         return update if update is None or paused is None else np.where(paused, 0.0, update)
 
@@ -101,7 +110,7 @@ class AdapterServer:
         used: Coefficients | None,
         rate: float,
     ) -> tuple[ServerState, AdapterResult | None]:
-        """Complete a server step, and return the final state with the round's aggregation error.
+        """Apply the LoRA method's corrections after a server step. Return the final state and the aggregation error.
 
         Parameters
         ----------
@@ -123,11 +132,11 @@ class AdapterServer:
             ids, stored = StoredRows.split(sums[MEMORIES])
             coefficients = np.concatenate([coefficients, rate * used.stale[np.searchsorted(self.members, ids)]])
             rows = np.concatenate([rows, stored])
-        params = self._move_base(after.params, coefficients, rows)
+        params = self._correct_base_weights(after.params, coefficients, rows)
         rank = bound_error_rank(coefficients, self.adapters.lora.rank)
         return replace(after, params=params), replace(result, base_rank=rank)
 
-    def _move_base(self, params: Parameters, coefficients: Vector, rows: Vector) -> Parameters:
+    def _correct_base_weights(self, params: Parameters, coefficients: Vector, rows: Vector) -> Parameters:
         """Return the model with FedEx-LoRA's correction for the updates `rows` (k, d) added to its base."""
         params = params.copy()
         with np.errstate(over="ignore", invalid="ignore"):
@@ -136,7 +145,7 @@ class AdapterServer:
         return params
 
     def _restore_paused(self, before: ServerState, after: ServerState, round: int) -> ServerState:
-        """Undo what weight decay and the server optimizer did to the paused factor and to its optimizer state."""
+        """Undo what weight decay and the server optimizer did to the LoRA factor that is frozen in this round."""
         paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
         if paused is None:
             return after
@@ -145,6 +154,6 @@ class AdapterServer:
         if self.rule.server_optimizer is None:
             return replace(after, params=params)
         old, new = pack_state(before.optimizer), pack_state(after.optimizer)
-        slots = (name for name, value in new.items() if value.shape == paused.shape and value.dtype.kind == "f")
-        kept = {name: np.where(paused, old[name], new[name]) for name in slots if name in old}
-        return replace(after, params=params, optimizer=restore(after.optimizer, new | kept))
+        per_parameter = (name for name, value in new.items() if value.shape == paused.shape and value.dtype.kind == "f")
+        restored = {name: np.where(paused, old[name], new[name]) for name in per_parameter if name in old}
+        return replace(after, params=params, optimizer=restore(after.optimizer, new | restored))

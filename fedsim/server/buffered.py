@@ -1,11 +1,12 @@
-"""The strategy of a buffered server. One round of the training loop is one server step.
+"""The strategy of an asynchronous (buffered) server, as in FedBuff. One round of the training loop is one server step.
 
-The schedule says which jobs were dispatched since the last step and which arrive now. This module keeps the model
-versions of the jobs in flight, and tells each node which jobs arrive and which to train ahead of their arrival. The
-rule's `ask` and `step`, the sums and the model update are those of a synchronous round.
+A job is one client's local training, which starts from one version of the global model. The schedule says which jobs
+were dispatched since the last step and which arrive now. This module keeps the model versions of the jobs in flight,
+and tells each node which jobs arrive and which to train ahead of their arrival. The rule's `ask` and `step`, the sums
+and the model update are those of a synchronous round.
 
-Which jobs train together depends only on the schedule and the lane size, so the results depend neither on the number
-of rounds nor on checkpoints.
+Which jobs train together depends only on the schedule and the lane size (the number of clients per batch), so the
+results depend neither on the number of rounds nor on checkpoints.
 """
 
 from __future__ import annotations
@@ -46,26 +47,26 @@ class BufferedStrategy(RuleStrategy):
         self._lane_size: int | None = None
         self._versions: dict[int, ModelVersion] = {}
         self._slots: dict[int, int] = {}
-        self._lags: dict[str, LinearSum] = {}
+        self._lag_requests: dict[str, LinearSum] = {}
 
     def begin(self, params: Parameters) -> ServerState:
-        """Initialize and return the state before step 1."""
-        nobody = np.zeros(0, np.int64)
-        self.state = replace(super().begin(params), in_flight=InFlight({}, nobody, nobody))
+        """Initialize and return the asynchronous server's state before its first step, with the model `params`."""
+        no_jobs = np.zeros(0, np.int64)
+        self.state = replace(super().begin(params), in_flight=InFlight({}, no_jobs, no_jobs))
         return self.state
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
-        """Return the nodes' work for a step."""
+        """Return the nodes' training tasks for the client updates that arrive in the next server step."""
         if self._lane_size is None:  # Only the hosts know it, because it depends on their device.
             self._lane_size = grid.call_nodes("get_lane_size", {0: ()})[0]
         return super().choose(server_round, grid)
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
-        """Record the version that was dispatched, and return a task for each node that has arrivals."""
+        """Store the current model for clients that start now, and return a task per node with arriving updates."""
         state, step = self.state, self.cursor.move_to(server_round)
         assert state is not None, "`begin` must be called first"
         assert state.in_flight is not None
-        self._versions = {**state.in_flight.versions, server_round - 1: self._record_version(state, step)}
+        self._versions = {**state.in_flight.versions, server_round - 1: self._build_model_version(state, step)}
         self._slots = dict(zip(state.in_flight.trained.tolist(), state.in_flight.slots.tolist(), strict=True))
         arrivals: dict[int, list[Job]] = {}
         for job in step.buffer:
@@ -79,37 +80,41 @@ class BufferedStrategy(RuleStrategy):
         orders = {v: replace(order, numbers={}) for v in models if (order := self._versions[v].order) is not None}
         for node, task in tasks.items():
             jobs = arrivals.get(node, [])
-            work = BufferedWork(self._assign(jobs), self._assign(ahead.get(node, [])), models, orders)
-            tasks[node] = replace(task, params=state.params[:0], order=self._gather_numbers(jobs), buffered=work)
+            work = BufferedWork(
+                self._build_assignments(jobs), self._build_assignments(ahead.get(node, [])), models, orders
+            )
+            tasks[node] = replace(task, params=state.params[:0], order=self._gather_client_values(jobs), buffered=work)
         return tasks
 
-    def _record_models(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
+    def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
         return records.build_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
-    def _record_version(self, state: ServerState, step: ServerStep) -> ModelVersion:
-        """Return the current model with everything else that the step's dispatched jobs receive."""
+    def _build_model_version(self, state: ServerState, step: ServerStep) -> ModelVersion:
+        """Return the current global model together with the extra data for the clients that start training from it."""
         jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
         order = self.order(state, Cohort(step.number, list_clients(jobs))).sent() if jobs else NOTHING
         if order.silent:
-            raise ScenarioError("strategy.name: rounds without communication need `server: {kind: rounds}`")
+            raise ScenarioError(
+                "strategy.name: this strategy has rounds without communication; use `server: {kind: rounds}`"
+            )
         if order is NOTHING:
             return ModelVersion(state.params)
         return ModelVersion(state.params, order, np.array([job.number for job in jobs], np.int64))
 
-    def _gather_numbers(self, jobs: Sequence[Job]) -> Order:
-        """Return the per-client numbers that the strategy sent with these jobs when they were dispatched."""
+    def _gather_client_values(self, jobs: Sequence[Job]) -> Order:
+        """Return the per-client values that the strategy sent to the clients of `jobs` when they started training."""
         numbers: dict[str, list[float]] = {}
         for job in jobs:
             version = self._versions[job.version]
-            for name, each in () if version.order is None else version.order.numbers.items():
-                numbers.setdefault(name, []).append(each[version.jobs == job.number].item())
-        return Order(numbers={name: np.array(each) for name, each in numbers.items()}) if numbers else NOTHING
+            for name, values in () if version.order is None else version.order.numbers.items():
+                numbers.setdefault(name, []).append(values[version.jobs == job.number].item())
+        return Order(numbers={name: np.array(values) for name, values in numbers.items()}) if numbers else NOTHING
 
     def _choose_jobs_ahead(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
-        """Choose the jobs that each node trains in shared lanes now, and give each a slot for its update.
+        """Choose the clients that each node trains in one batch now, including some whose updates will arrive later.
 
-        A node trains only if one of its arrivals is untrained. It then fills its last lane with the jobs in flight
-        that will arrive soonest.
+        A node trains only if one of its arriving updates is not computed yet. It fills its last batch with the
+        jobs that will arrive soonest. Each job gets a storage slot for its update.
         """
         if not self._lane_size:
             return {}
@@ -122,8 +127,8 @@ class BufferedStrategy(RuleStrategy):
             if job.client % self.num_nodes in waiting:
                 waiting[job.client % self.num_nodes].append(job)
         for node, jobs in waiting.items():
-            room = -len(chosen[node]) % self._lane_size
-            chosen[node] += nsmallest(room, jobs, key=lambda job: (job.end_s, job.number))
+            free_places = -len(chosen[node]) % self._lane_size
+            chosen[node] += nsmallest(free_places, jobs, key=lambda job: (job.end_s, job.number))
             chosen[node].sort(key=lambda job: (job.client, job.number))
         taken = set(self._slots.values())
         for node in sorted(chosen):
@@ -132,45 +137,48 @@ class BufferedStrategy(RuleStrategy):
             self._slots.update(zip((job.number for job in chosen[node]), free, strict=False))
         return chosen
 
-    def _assign(self, jobs: Sequence[Job]) -> tuple[Assignment, ...]:
+    def _build_assignments(self, jobs: Sequence[Job]) -> tuple[Assignment, ...]:
         return tuple(Assignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
 
-    def _select_cohort(self, round: int) -> Cohort:
+    def _choose_cohort(self, round: int) -> Cohort:
         return self.cursor.move_to(round).cohort
 
     def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
-        """Return the requests for the nodes. The server answers those about its own model versions."""
-        asked = super()._build_requests(state, cohort)
-        self._lags = {name: one for name, one in asked.items() if isinstance(one, LinearSum) and one.of == LAG}
-        return {name: one for name, one in asked.items() if name not in self._lags}
+        """Return the sums that the nodes must compute. Sums over old model versions are left to the server."""
+        requests = super()._build_requests(state, cohort)
+        self._lag_requests = {
+            name: request for name, request in requests.items() if isinstance(request, LinearSum) and request.of == LAG
+        }
+        return {name: request for name, request in requests.items() if name not in self._lag_requests}
 
     def _find_delivered(self, invited: Cohort, replies: Sequence[Reply]) -> list[int]:
-        """Return the positions in the buffer of the jobs that delivered."""
+        """Return the positions in the server's buffer of the updates that arrived, leaving out failed clients."""
         delivered = {number for reply in replies for number in reply.jobs}
-        return [place for place, job in enumerate(self.cursor.move_to(invited.round).buffer) if job.number in delivered]
+        return [
+            position
+            for position, job in enumerate(self.cursor.move_to(invited.round).buffer)
+            if job.number in delivered
+        ]
 
-    def _receive(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
+    def _build_received_cohort(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         for number in (number for reply in replies for number in reply.postponed):
             del self._slots[number]  # The job failed ahead of its arrival. It trains again, and is reported then.
         delays = invited.staleness[self._find_delivered(invited, replies)]
-        return replace(super()._receive(invited, replies), delays=delays)
+        return replace(super()._build_received_cohort(invited, replies), delays=delays)
 
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Answer the requests for `LAG`: weighted sums of each job's starting model minus the current model."""
-        sums, size = dict(super()._complete_sums(sums, invited, replies)), self._count_parameters()
-        for name, request in self._lags.items():
+        """Add the sums that the server computes itself: of the clients' starting models minus the current model."""
+        assert self.state is not None
+        sums, size = dict(super()._complete_sums(sums, invited, replies)), len(self.state.params) - self.buffers
+        for name, request in self._lag_requests.items():
             current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)
-            for place in self._find_delivered(invited, replies):
-                start = self._versions[invited.round - 1 - int(invited.staleness[place])].params[:size]
-                sums[name] += request.fresh[place] * (start - current)
+            for position in self._find_delivered(invited, replies):
+                start = self._versions[invited.round - 1 - int(invited.staleness[position])].params[:size]
+                sums[name] += request.fresh[position] * (start - current)
         return sums
 
-    def _count_parameters(self) -> int:
-        assert self.state is not None
-        return len(self.state.params) - self.buffers
-
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Take the server step, and release the versions and slots that no job in flight needs any more."""
+        """Aggregate one buffer of updates into the global model, and drop model versions that no client still uses."""
         outcome, step = super().step(server_round, replies), self.cursor.move_to(server_round)
         assert self.state is not None, "`step` sets the state"
         slots = {number: slot for number, slot in self._slots.items() if number in self.cursor.in_flight}

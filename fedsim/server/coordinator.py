@@ -1,12 +1,13 @@
-"""The interface between the training loop and a Flower strategy that has a server model."""
+"""The base class of Flower strategies that keep a global model, and the types of their state and round results."""
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
@@ -17,13 +18,18 @@ from fedsim.core import Cohort, Diagnostics, Failure, Reply
 from fedsim.core.client_hooks import Order
 from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import SILENT, Ids, Parameters, RuleState, Vector
+from fedsim.core.state import SAVED_AS
 
 
 @dataclass(frozen=True)
 class ModelVersion:
-    """A version of the model as it was dispatched to clients, with the extra data that the strategy sent along.
+    """A past version of the global model, which an asynchronous server keeps while clients still train from it.
 
-    The per-client numbers in that data belong to `jobs`.
+    Attributes
+    ----------
+    params : the model's parameters.
+    order : the extra data that the strategy sent to the clients with this model, if any.
+    jobs : the numbers of the training jobs to which the per-client values in that data belong.
     """
 
     params: Parameters
@@ -33,12 +39,12 @@ class ModelVersion:
 
 @dataclass(frozen=True)
 class InFlight:
-    """The buffered server's record of the jobs that were dispatched but have not arrived yet.
+    """An asynchronous server's record of the training jobs that clients have started but not delivered yet.
 
     Attributes
     ----------
-    versions : the model versions from which they started.
-    trained, slots : the numbers of the jobs that are trained already, and where their nodes keep the updates.
+    versions : the versions of the global model from which the jobs started.
+    trained, slots : the numbers of the jobs whose updates are already computed, and where their nodes store them.
     """
 
     versions: Mapping[int, ModelVersion]
@@ -48,28 +54,34 @@ class InFlight:
 
 @dataclass(frozen=True)
 class ServerState:
-    """The server's state after a round: the parameters, and the states of the rule, optimizer and correction.
+    """The server's state after a round.
 
-    `written` (N,) is the round in which each client's memory was stored; 0 means never. It is kept only if memories are
-    rescaled to a changing learning rate. `in_flight` is set by a buffered server.
+    Attributes
+    ----------
+    params : the global model as one vector: the parameters, followed by the buffers.
+    rule, optimizer, correction : the states of the aggregation rule, the server optimizer and the drift correction.
+    stored_in_round : (N,) the round in which each client last stored its update; 0 means never. It is None unless
+        stored updates are rescaled to a changing learning rate.
+    in_flight : the unfinished jobs of an asynchronous server, otherwise None.
     """
 
     params: Parameters
     rule: RuleState
     optimizer: Any
-    written: Ids | None = None
+    stored_in_round: Ids | None = field(default=None, metadata={SAVED_AS: "written"})
     correction: Any = None
     in_flight: InFlight | None = None
 
 
 @dataclass(frozen=True)
 class AdapterResult:
-    """The aggregation error of LoRA factors in one round.
+    """The error of one round that comes from averaging the LoRA factors B and A separately instead of their product.
 
     Attributes
     ----------
-    error_square, product_square : |E|^2 and |P|^2, where P is the mean of the clients' products and E = P - B* A*.
-    base_rank : the rank of the change of the base in each layer.
+    error_square, product_square : |E|^2 and |P|^2. P is the mean of the clients' products B A, and E is P minus the
+        product of the mean factors.
+    base_rank : the rank of the correction that the server added to each layer's base weights.
     """
 
     error_square: float
@@ -79,18 +91,19 @@ class AdapterResult:
 
 @dataclass(frozen=True)
 class RoundResult:
-    """The result of a round, for metrics only. Nothing here affects training.
+    """The details of an aggregated round, from which its metrics are computed. Nothing here affects training.
 
     Attributes
     ----------
     invited, cohort : the clients that were selected, and those whose updates arrived.
-    before : the rule's state before the round.
+    previous_rule_state : the rule's state before the round.
     update : (d,) the rule's update, before the server optimizer.
     cohort_sum : (d,) the unweighted sum of the cohort's deltas, if it is known.
-    used : the update as coefficients of the deltas and memories; None if the rule is not linear in them.
+    replies, failures : the nodes' replies, and the clients that failed.
+    coefficients : the weights of the new and stored client updates in `update`; None if the rule is not linear.
     diagnostics : the rule's own metrics.
     extra_bytes : the bytes per client in addition to the model (down) and the delta (up); None if nothing is sent.
-    adapters : the aggregation error, if the server aggregates LoRA factors.
+    lora_error : the aggregation error, if the server aggregates LoRA factors.
     """
 
     invited: Cohort
@@ -107,20 +120,20 @@ class RoundResult:
 
 
 class Coordinator(Strategy):
-    """A Flower strategy whose state the training loop can read and restore. It evaluates nothing on the nodes.
+    """The base class of Flower strategies that keep a global model, in a state that checkpoints can save and restore.
 
-    `choose` and `step` are the phases of a round with these names. They do the same as Flower's `configure_train` and
-    `aggregate_train`, but can skip the conversion to Flower's records and return more detail.
+    `choose_participants` and `step` do the same as Flower's `configure_train` and `aggregate_train`, but they can skip
+    the conversion to Flower's records, and they return more detail.
     """
 
     state: ServerState | None = None
 
     @abstractmethod
     def begin(self, params: Parameters) -> ServerState:
-        """Initialize and return the state before round 1."""
+        """Initialize and return the server's state before round 1, with `params` as the global model."""
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
-        """Select the participants, and return the nodes' messages, or tasks if the grid accepts them (`near`)."""
+        """Choose the clients that take part in a round, and return the training requests for their nodes."""
         assert self.state is not None, "`begin` must be called first"
         model = arrays.record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))
@@ -134,22 +147,43 @@ class Coordinator(Strategy):
         return ((state.params, None),)
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield each running mean that an audit recomputes: the memories' name, the mean, and the weights (N,)."""
+        """Yield the server's running means of the clients' stored vectors, so that they can be checked for drift.
+
+        Each item has the name of the stored vector, its running mean, and the clients' weights (N,) in that mean.
+        """
         yield from ()
 
     @abstractmethod
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Aggregate a round's replies, update the state, and return the round's result."""
+        """Aggregate the clients' replies of a round, update the global model, and return the round's details."""
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Aggregate the clients' replies, and return the new global model and the number of participants to Flower."""
+        outcome = self.step(server_round, replies)
+        assert self.state is not None, "`step` sets the state"
+        return arrays.record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Evaluate nothing on the nodes: the global model is evaluated on the held-out split."""
+        """Return no evaluation messages, because fedsim evaluates the global model on the test set itself."""
         return []
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Return None, because no evaluation was requested."""
+        """Return None, because this strategy sends no evaluation messages to the clients."""
         return None
 
     def summary(self) -> None:
-        """Log nothing, because the run's own log describes the strategy."""
+        """Skip Flower's start-up summary, because fedsim's own log describes the strategy."""
+
+
+def sum_in_order(vectors: Sequence[Vector | Sequence[float]]) -> Vector | None:
+    """Add up vectors one by one in float64, so that the rounding is reproducible. Return None if there are none."""
+    if not vectors:
+        return None
+    total = np.zeros(len(vectors[0]))
+    for vector in vectors:
+        total += vector
+    return total

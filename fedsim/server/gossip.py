@@ -8,7 +8,7 @@ takes two messages: the nodes first publish the sums of their models, then evalu
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -29,7 +29,7 @@ EVALUATE_MODELS = f"{MessageType.EVALUATE}.judge"
 
 @dataclass(frozen=True)
 class PeerReply:
-    """A node's reply to one message: its plain values, its arrays, and its size in bytes."""
+    """A node's decoded reply in decentralized (gossip) training: its values, its arrays, and its size in bytes."""
 
     node: int
     values: Mapping[str, Any]
@@ -39,7 +39,7 @@ class PeerReply:
 
 @dataclass(frozen=True)
 class PeerOutcome:
-    """The result of a gossip round, for metrics only."""
+    """The details of a round of decentralized (gossip) training, from which its metrics are computed."""
 
     invited: Cohort
     cohort: Cohort
@@ -52,7 +52,7 @@ class PeerOutcome:
 
 @dataclass
 class _OpenRound:
-    """The round in progress."""
+    """The data that the gossip strategy keeps between the messages of one round."""
 
     present: Ids
     invited: Cohort
@@ -61,11 +61,11 @@ class _OpenRound:
     cohort: Cohort | None = None
     failures: tuple[Failure, ...] = ()
     exchange: RoundMessages | None = None
-    bytes_down: int = field(default=0)
+    bytes_down: int = 0
 
 
 class GossipStrategy(Strategy):
-    """Runs a `Gossip` rule as a Flower strategy.
+    """A Flower strategy for decentralized (gossip) training. It tells clients whose models to average, and how.
 
     Parameters
     ----------
@@ -79,28 +79,29 @@ class GossipStrategy(Strategy):
         self._round: _OpenRound | None = None
 
     def begin(self) -> GossipState:
-        """Initialize and return the state before round 1."""
+        """Initialize and return the state of decentralized training before round 1."""
         self.state = self.rule.start(self.world)
         return self.state
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Return messages that name the clients that train on each node. They carry no model."""
+        """Build the messages that tell each node which of its clients train. They carry no model."""
         state = self.state or self.begin()
         present = self.participation(server_round)
-        state, turns = self.rule.turns(state, self.world, server_round, present)
-        self._round = _OpenRound(present, Cohort(server_round, turns), state)
-        home = turns % self.num_nodes
+        state, training = self.rule.turns(state, self.world, server_round, present)
+        self._round = _OpenRound(present, Cohort(server_round, training), state)
+        node_of_client = training % self.num_nodes
         contents = {
-            node: pack("train", {"round": server_round}, clients=turns[home == node]) for node in np.unique(home)
+            node: pack("train", {"round": server_round}, clients=training[node_of_client == node])
+            for node in np.unique(node_of_client)
         }
         return self._build_messages(contents, MessageType.TRAIN, server_round, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Record which clients finished training."""
+        """Record which clients finished training, and return their number to Flower. Gossip has no global model."""
         self.receive_trained(server_round, replies)
         cohort = self._get_open_round(server_round).cohort
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
@@ -117,7 +118,7 @@ class GossipStrategy(Strategy):
         return current.failures
 
     def configure_merge(self, server_round: int, grid: Grid) -> Iterable[Message]:
-        """Return messages that say which models each client merges, and with which weights."""
+        """Build the messages that tell each client which neighbors' models to average, and with which weights."""
         current = self._get_open_round(server_round)
         assert current.cohort is not None
         failed = np.array([failure.client for failure in current.failures], np.int64)
@@ -136,7 +137,7 @@ class GossipStrategy(Strategy):
         return self._build_messages(contents, MERGE, server_round, grid)
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> PeerOutcome:
-        """Finish the round, given the replies to the merge messages, and return its result."""
+        """Finish a gossip round after the clients have averaged their models, and return the round's details."""
         current = self._get_open_round(server_round)
         assert current.cohort is not None, "the training replies must be received first"
         assert current.exchange is not None, "`configure_merge` must be called first"
@@ -154,11 +155,11 @@ class GossipStrategy(Strategy):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Have the nodes publish the sums of their models to each other."""
+        """Build the first messages of an evaluation: nodes exchange sums of their models to get the mean model."""
         return self._build_messages({node: pack("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid)
 
     def configure_evaluate_models(self, server_round: int, grid: Grid) -> Iterable[Message]:
-        """Have the nodes evaluate their clients' models, or a new sample of them. Node 0 evaluates the mean model."""
+        """Build the messages that make each node evaluate its clients' models. Node 0 also evaluates the mean model."""
         sampled = self.sample(server_round)
         contents = {
             node: pack("judge", {}, clients=sampled[sampled % self.num_nodes == node]) for node in range(self.num_nodes)
@@ -166,19 +167,19 @@ class GossipStrategy(Strategy):
         return self._build_messages(contents, EVALUATE_MODELS, server_round, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Return None. `fedsim.engine.gossip.measure` computes the metrics from the replies."""
+        """Return None, because the training loop computes the evaluation metrics from the replies itself."""
         return None
 
     def summary(self) -> None:
-        """Log nothing, because the run's own log describes the strategy."""
+        """Skip Flower's start-up summary, because fedsim's own log describes the strategy."""
 
     def sample(self, round: int) -> Ids:
         """Return the ids of the clients whose models are evaluated after a round, in ascending order."""
-        everyone = np.arange(self.world.num_clients, dtype=np.int64)
+        all_clients = np.arange(self.world.num_clients, dtype=np.int64)
         size = self.rule.evaluate_nodes
-        if size is None or size >= len(everyone):
-            return everyone
-        return np.sort(rng.stream(self.world.seed, "gossip.sample", round).choice(everyone, size, replace=False))
+        if size is None or size >= len(all_clients):
+            return all_clients
+        return np.sort(rng.stream(self.world.seed, "gossip.sample", round).choice(all_clients, size, replace=False))
 
     def _get_open_round(self, round: int) -> _OpenRound:
         assert self._round is not None, "`configure_train` must be called first"
@@ -186,7 +187,7 @@ class GossipStrategy(Strategy):
         return self._round
 
     def _build_messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
-        """Write one message for each node that `contents` names."""
+        """Wrap each node's content in a Flower message, and count its bytes toward the round's traffic."""
         ids = sorted(grid.get_node_ids())
         if self._round is not None:
             self._round.bytes_down += sum(count_message_bytes(content) for content in contents.values())
@@ -201,10 +202,10 @@ ROWS = ("clients", "starts", "senders", "sent", "weights", "targets")
 
 def decode_replies(replies: Iterable[Message | Reply]) -> tuple[PeerReply, ...]:
     """Decode the nodes' replies, and sort them by node."""
-    found = []
+    decoded = []
     for message in as_messages(replies):
         if message.has_error():
             raise ClusterLostError(f"node {message.metadata.src_node_id} replied with an error: {message.error.reason}")
         _, values, arrays = unpack(message.content)
-        found.append(PeerReply(int(values["node"]), values, arrays, count_message_bytes(message.content)))
-    return tuple(sorted(found, key=lambda reply: reply.node))
+        decoded.append(PeerReply(int(values["node"]), values, arrays, count_message_bytes(message.content)))
+    return tuple(sorted(decoded, key=lambda reply: reply.node))

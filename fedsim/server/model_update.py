@@ -1,4 +1,4 @@
-"""The server's model update: x <- x + rate * (T(update) - weight_decay * x), where T is the server optimizer."""
+"""Apply the aggregated update to the global model x: x <- x + rate * (optimizer(update) - weight_decay * x)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compute the scale of a scenario's server noise and the resulting epsilon."""
+"""Differential privacy on the server: the scale of the Gaussian noise, and the privacy budget (epsilon) spent."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def draw_noise(scenario: Scenario, population: Population) -> SumNoise | None:
 
 
 def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
-    """Return `dp_epsilon` after a number of rounds, or an empty dict if the scenario sets no `dp_delta`.
+    """Return the privacy budget spent in `rounds` rounds as the metric `dp_epsilon`; empty without `dp_delta`.
 
     Under Bernoulli and full participation, neighboring datasets differ by adding or removing one client. Under uniform
     participation they differ by replacing one client, which doubles the sensitivity.
@@ -34,14 +34,17 @@ def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> di
     if not isinstance(rule, FedAvg) or rule.dp_delta is None:
         return {}
     if any(unmet_assumptions(rule, scenario.participation, scenario.client, scenario.model)):
-        return {}  # a stored run that an earlier release accepted: it resumes, but no valid epsilon is known
-    from fedsim.privacy.accountant import compute_epsilon  # imports scipy, which other runs do not need
+        return {}  # An earlier release accepted this run. It can be resumed, but no valid epsilon is known.
+    from fedsim.privacy.accountant import compute_epsilon  # It imports SciPy, which other runs do not need.
 
     assert population.probabilities is not None, "validation only accepts processes with known probabilities"
-    share, sigma = float(population.probabilities[0]), rule.server_noise  # validation ensures equal probabilities
+    sampling_rate, sigma = (
+        float(population.probabilities[0]),
+        rule.server_noise,
+    )  # Validation ensures equal probabilities.
     if isinstance(scenario.participation, Uniform):
-        return {"dp_epsilon": compute_epsilon("fixed size", share, sigma / 2, rounds, rule.dp_delta)}
-    return {"dp_epsilon": compute_epsilon("poisson", share, sigma, rounds, rule.dp_delta)}
+        return {"dp_epsilon": compute_epsilon("fixed size", sampling_rate, sigma / 2, rounds, rule.dp_delta)}
+    return {"dp_epsilon": compute_epsilon("poisson", sampling_rate, sigma, rounds, rule.dp_delta)}
 
 
 def largest_coefficient(rule: FedAvg, population: Population) -> float:

@@ -2,9 +2,9 @@
 
 In a probe round every client computes its delta at the current model, on its host, without applying it. Then M cohorts
 are drawn with independent seeds. For each cohort the probe forms the update v of this run's strategy, and that of every
-other built-in rule given the same history. These compared rules, called *shadows* in the code, never change the model.
-They have the same cohorts and memories, and their default options. Updates are taken before any server optimizer. With
-g = sum_i a_i delta_i:
+other built-in rule given the same history. These compared rules never change the model. They have the same cohorts and
+stored updates h_i, and their default options. Updates are taken before any server optimizer. With the clients'
+objective weights a_i, the update under full participation is g = sum_i a_i delta_i, and:
 
     bias^2 = ||E v - g||^2          variance = E ||v - E v||^2
 
@@ -56,16 +56,17 @@ from fedsim.strategies import catalogue
 from fedsim.strategies.shorthands.base import Shorthand
 
 OWN = "this"
-"""The name (tag) under which the probe reports the run's own strategy."""
+"""The suffix of the bias and variance metrics of the run's own strategy, as in `probe_variance.this`."""
 
 
 def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
-    """Return the strategies that a probe compares by default, by tag: every variant of every linear built-in rule.
+    """Return the aggregation rules whose bias and variance the probe measures by default, keyed by their metric suffix.
 
-    `numbers` lists values for numeric options. A rule with such an option appears once per value, not at its default.
-    The asynchronous rules are included only with `buffered`.
+    These are all variants of the built-in rules that are linear in the clients' updates. `numbers` lists values for
+    numeric options. A rule with such an option appears once per value, not at its default. The asynchronous rules are
+    included only with `buffered`.
     """
-    found: dict[str, Rule] = {}
+    rules: dict[str, Rule] = {}
     for name, rule in catalogue().items():
         if issubclass(rule, Shorthand):  # It aggregates like fedavg, which is already in the family.
             continue
@@ -73,55 +74,57 @@ def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered:
             continue
         if rule.asynchronous and not buffered:
             continue
-        if rule().corrected_by() is None:  # A correction changes the clients' updates, which shadows cannot do.
-            found |= _build_rule_variants(name, rule, numbers)
-    return found
+        if rule().corrected_by() is None:  # A correction changes the clients' updates, but all rules must share them.
+            rules |= _build_rule_variants(name, rule, numbers)
+    return rules
 
 
 def select_probed_rules(
     chosen: Sequence[Any] | None, betas: Sequence[float], population: Population, *, buffered: bool = False
 ) -> dict[str, Rule]:
-    """Return the strategies that a probe compares, by tag: those that were chosen, or the whole family.
+    """Return the aggregation rules whose bias and variance are measured: `chosen`, or by default the built-in ones.
+
+    The keys are the suffixes of the rules' metrics.
 
     Raises
     ------
     ScenarioError : a chosen strategy needs participation probabilities, and these are unknown.
     """
-    known = population.probabilities is not None
+    has_probabilities = population.probabilities is not None
     if chosen is None:
         rules = list_default_strategies({"beta": betas}, buffered=buffered)
-        return {tag: rule for tag, rule in rules.items() if known or not rule.needs_probabilities()}
-    found: dict[str, Rule] = {}
+        return {tag: rule for tag, rule in rules.items() if has_probabilities or not rule.needs_probabilities()}
+    selected: dict[str, Rule] = {}
     for tag, rule in zip(build_tags(chosen), chosen, strict=True):
-        if rule.needs_probabilities() and not known:
+        if rule.needs_probabilities() and not has_probabilities:
             raise ScenarioError(
                 f"probe.family: {rule.name} needs the participation probabilities, which are unknown for this "
                 "participation process; remove it from the list"
             )
-        found[tag] = replace(rule, server_optimizer=None)
-    return found
+        selected[tag] = replace(rule, server_optimizer=None)
+    return selected
 
 
 def build_tags(rules: Sequence[Any]) -> list[str]:
-    """Return a tag for each chosen strategy: its name, followed by the options that are not at their default.
+    """Return a unique label for each strategy: its name, followed by the options that are not at their default.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> build_tags([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
     ['fedstale', 'fedstale_0', 'fedstale_60-values_skip', 'fedstale-2']
     """
-    found: list[str] = []
+    tags: list[str] = []
     for rule in rules:
-        own = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
-        usual = (_get_option_default(option) for option in fields(rule) if option.init and option.name != "name")
-        words = (
+        values = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
+        defaults = (_get_option_default(option) for option in fields(rule) if option.init and option.name != "name")
+        parts = (
             re.findall(r"[\w.+-]+", format_short_value(value))
-            for value, at in zip(own, usual, strict=True)
-            if value != at
+            for value, default in zip(values, defaults, strict=True)
+            if value != default
         )
-        tag = "_".join((str(rule.name), *map("-".join, words)))
-        count = sum(before.rpartition("-")[0] == tag or before == tag for before in found)
-        found.append(f"{tag}-{count + 1}" if count else tag)
-    return found
+        tag = "_".join((str(rule.name), *map("-".join, parts)))
+        count = sum(before.rpartition("-")[0] == tag or before == tag for before in tags)
+        tags.append(f"{tag}-{count + 1}" if count else tag)
+    return tags
 
 
 def _get_option_default(option: Field[Any]) -> Any:
@@ -130,12 +133,14 @@ def _get_option_default(option: Field[Any]) -> Any:
 
 def _build_rule_variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
     hints, forms = get_type_hints(rule), rule.forms
-    found = {} if any(option in numbers for option in forms) else {name: rule()}
+    variants = {} if any(option in numbers for option in forms) else {name: rule()}
     for option in forms:
-        words = get_args(hints[option]) if get_origin(hints[option]) is Literal else ()
-        found |= {f"{name}_{value:g}": rule(**{option: value}) for value in numbers.get(option, ())}
-        found |= {f"{name}_{word}": rule(**{option: word}) for word in words if word != getattr(rule, option)}
-    return found
+        choices = get_args(hints[option]) if get_origin(hints[option]) is Literal else ()
+        variants |= {f"{name}_{value:g}": rule(**{option: value}) for value in numbers.get(option, ())}
+        variants |= {
+            f"{name}_{choice}": rule(**{option: choice}) for choice in choices if choice != getattr(rule, option)
+        }
+    return variants
 
 
 def _is_required(option: Field[Any]) -> bool:
@@ -144,7 +149,15 @@ def _is_required(option: Field[Any]) -> bool:
 
 @dataclass(frozen=True)
 class ProbeEstimate:
-    """Bias and variance of one strategy's update at one round; `error` is the standard error of `variance`."""
+    """The estimated squared bias and variance of one strategy's model update in one round.
+
+    Attributes
+    ----------
+    bias2, variance : the Monte Carlo estimates.
+    error : the standard error of `variance`.
+    bias2_exact, variance_exact : the exact values, if they have a closed form.
+    factor_bias2, factor_variance : with LoRA, the values for the factors B and A instead of their product.
+    """
 
     bias2: float
     variance: float
@@ -155,24 +168,27 @@ class ProbeEstimate:
     factor_variance: float | None = None
 
     def with_factors(self, factors: ProbeEstimate) -> ProbeEstimate:
-        """Add the estimate for the LoRA factors, in closed form if there is one."""
+        """Return a copy that also holds the bias and variance of the LoRA factors, exact ones if available."""
         if factors.bias2_exact is None:
             return replace(self, factor_bias2=factors.bias2, factor_variance=factors.variance)
         return replace(self, factor_bias2=factors.bias2_exact, factor_variance=factors.variance_exact)
 
     def to_table(self) -> dict[str, float]:
-        """Return the numbers by name, including the closed forms if there are any."""
+        """Return the bias and variance values by field name, leaving out those that are None."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def to_metrics(self, tag: str) -> dict[str, float]:
-        """Return the metrics of this estimate."""
+        """Return the bias and variance values under metric names such as `probe_variance.TAG`, where TAG is `tag`."""
         return {f"probe_{name}.{tag}": value for name, value in self.to_table().items()}
 
 
-def combine_updates(used: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
-    """Return the update of a cohort from everyone's deltas and memories (N, s)."""
-    update = used.fresh @ fresh[clients]
-    return update if used.stale is None else update + used.stale @ stale
+def combine_updates(coefficients: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
+    """Return the server's update as a weighted sum of the participants' new updates and all clients' stored updates.
+
+    `fresh` and `stale` hold the new and the stored updates, with one row for each client of the run.
+    """
+    update = coefficients.fresh @ fresh[clients]
+    return update if coefficients.stale is None else update + coefficients.stale @ stale
 
 
 def compute_nonlinear_update(
@@ -183,28 +199,29 @@ def compute_nonlinear_update(
     stale: Vector,
     correction: tuple[Correction, Any] | None = None,
 ) -> Vector:
-    """Return the update of a cohort under a nonlinear rule, by calling its step. The rows must have length d.
+    """Return the server's update under a nonlinear aggregation rule, by running the rule on the given participants.
 
-    `correction` is the rule's correction with its state, if the correction changes the update.
+    `fresh` and `stale` hold all clients' new and stored updates at full length, without projection. `correction` is the
+    rule's drift correction with its state, if the correction changes the update.
     """
-    known = cohort.clients, {DELTA: fresh[cohort.clients]}, {DELTA: stale}
-    sums = {name: request.compute(*known) for name, request in rule.ask(state, cohort).items()}
+    inputs = cohort.clients, {DELTA: fresh[cohort.clients]}, {DELTA: stale}
+    sums = {name: request.compute(*inputs) for name, request in rule.ask(state, cohort).items()}
     _, update = rule.step(state, cohort, sums)
     if correction is not None:
-        kind, own = correction
-        sums = {name: request.compute(*known) for name, request in kind.ask(own, cohort).items()}
-        _, update = kind.step(own, cohort, sums, copy_for_plugin(kind, update))
+        method, method_state = correction
+        sums = {name: request.compute(*inputs) for name, request in method.ask(method_state, cohort).items()}
+        _, update = method.step(method_state, cohort, sums, copy_for_plugin(method, update))
     return np.zeros(fresh.shape[1]) if update is None else update
 
 
 class Distances(Protocol):
-    """How the probe measures squared distances between updates (s,)."""
+    """The protocol for measuring squared distances between model updates, from which bias and variance are computed."""
 
     def square_norm(self, update: Vector) -> float:
-        """Return the squared size of an update."""
+        """Return the squared norm of a model update."""
 
     def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
-        """Return the squared distance from the mean of updates (M, s) to the target, and to each of them (M,)."""
+        """Return the squared distance from the mean of M sampled updates to `target`, and to each of the updates."""
 
     def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
         """Return the exact squared bias and variance of an update under independent participation.
@@ -231,7 +248,7 @@ EUCLIDEAN: Distances = _Euclidean()
 
 
 def estimate_bias_and_variance(updates: Vector, target: Vector, distances: Distances = EUCLIDEAN) -> ProbeEstimate:
-    """Estimate squared bias and variance from M sampled updates (M, s) and the full-participation update (s,)."""
+    """Estimate the squared bias and variance of sampled updates (one per row), given the ideal update `target`."""
     draws = len(updates)
     distance, squares = distances.sample(updates, target)
     squares = squares * draws / (draws - 1)  # Their mean is now the unbiased variance.
@@ -247,24 +264,34 @@ def compute_exact_moments(
     target: Vector,
     distances: Distances = EUCLIDEAN,
 ) -> tuple[float, float] | None:
-    """Return the exact squared bias and variance under independent participation.
+    """Return the exact squared bias and variance of the server's update when clients take part independently.
 
-    Return None if a client's contribution depends on the number of participants.
+    Return None if a client's coefficient depends on which other clients take part.
+
+    Parameters
+    ----------
+    weigh : maps the ids of the participants to the aggregation rule's coefficients.
+    p : (N,) the participation probabilities.
+    fresh, stale : the clients' new and stored updates, one row per client.
+    target : the update under full participation.
+    distances : measures the distances between updates.
     """
     count = len(p)
-    everyone, nobody = weigh(np.arange(count)), weigh(np.zeros(0, np.int64))
-    none = np.zeros(count)
-    c = everyone.fresh
-    s = none if nobody.stale is None else nobody.stale
-    t = (none if everyone.stale is None else everyone.stale) - s
+    with_all, with_none = weigh(np.arange(count)), weigh(np.zeros(0, np.int64))
+    zeros = np.zeros(count)
+    c = with_all.fresh
+    s = zeros if with_none.stale is None else with_none.stale
+    t = (zeros if with_all.stale is None else with_all.stale) - s
     # If a weight depends on the other participants, one of these two cohorts reveals it.
     for part in (np.arange(0, count, 2), np.arange(count // 2)):
         if 0 < len(part) < count:
-            seen = weigh(part)
+            with_part = weigh(part)
             present = np.isin(np.arange(count), part)
             expected = s + np.where(present, t, 0.0)
-            stale_seen = none if seen.stale is None else seen.stale
-            if not (np.allclose(seen.fresh, c[part], atol=1e-15) and np.allclose(stale_seen, expected, atol=1e-15)):
+            stale_with_part = zeros if with_part.stale is None else with_part.stale
+            if not (
+                np.allclose(with_part.fresh, c[part], atol=1e-15) and np.allclose(stale_with_part, expected, atol=1e-15)
+            ):
                 return None
     contribution = c[:, None] * fresh + t[:, None] * stale
     return distances.expect(s @ stale + p @ contribution, contribution, p, target)
@@ -272,22 +299,24 @@ def compute_exact_moments(
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The result of a probe: each strategy's estimate, and the full-participation update's squared norm for scale."""
+    """The bias and variance of each probed strategy, and the squared norm of the full-participation update."""
 
     estimates: Mapping[str, ProbeEstimate]
     full: float
 
     def to_metrics(self) -> dict[str, float]:
-        """Return the metrics of the probe."""
-        found = {name: value for tag, one in self.estimates.items() for name, value in one.to_metrics(tag).items()}
-        return found | {"probe_full": self.full}
+        """Return the bias and variance of all probed strategies as metrics by name."""
+        metrics = {
+            name: value for tag, estimate in self.estimates.items() for name, value in estimate.to_metrics(tag).items()
+        }
+        return metrics | {"probe_full": self.full}
 
 
 class Prober:
-    """Measures the bias and variance of the run's strategy, and of other rules for comparison, in probe rounds.
+    """Measures the bias and variance of the server's update, for the run's strategy and for other aggregation rules.
 
-    The compared rules (*shadows*) never change the model, but their states advance in every round. The caller holds
-    `shadows`, a mapping from each rule's tag to its state, so that it can be saved in a checkpoint.
+    The compared rules never change the model, but their states advance in every round. The caller holds them, so
+    that it can save them in a checkpoint.
     """
 
     def __init__(
@@ -310,16 +339,18 @@ class Prober:
         self.independent: Vector | None = None
         self._draw_cohorts: Callable[[int], list[Cohort]]
         if arrivals is None:
-            faults, there = scenario.faults, get_independent_probabilities(scenario.participation, world)
-            redraw = make_cohort_sampler(scenario.participation, world, faults)
+            faults, probabilities = scenario.faults, get_independent_probabilities(scenario.participation, world)
+            sample_cohort = make_cohort_sampler(scenario.participation, world, faults)
             held_out = draw_held_out(scenario.evaluate.held_out, world.num_clients, world.seed)
 
             def draw_cohorts(round: int) -> list[Cohort]:
-                drawn = (redraw(round, draw) for draw in range(self.draws))
+                drawn = (sample_cohort(round, draw) for draw in range(self.draws))
                 return [Cohort(round, clients[~held_out[clients]]) for clients in drawn]
 
             self._draw_cohorts = draw_cohorts
-            self.independent = there if there is None or faults is None else there * faults.replying
+            self.independent = (
+                probabilities if probabilities is None or faults is None else probabilities * faults.replying
+            )
         else:
             self._draw_cohorts = UpcomingBuffers(arrivals, self.draws).sample
         self.chosen = scenario.probe.family is not None
@@ -328,39 +359,51 @@ class Prober:
         )
 
     def start(self) -> dict[str, RuleState]:
-        """Return the compared rules' states before round 1. Only coefficients are needed, so vectors have length 0."""
+        """Return the initial states of the other aggregation rules that the probe compares with the run's strategy.
+
+        Only the rules' coefficients are needed, so the states are those of a model with no parameters.
+        """
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.rules.items()}
 
-    def advance_shadows(self, shadows: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
-        """Return the compared rules' states after a round."""
-        moved = {}
-        for tag, rule in self._list_stateful_rules(shadows).items():
-            sums = {name: np.zeros(0) for name in rule.ask(shadows[tag], cohort)}
-            moved[tag], _ = rule.step(shadows[tag], cohort, sums)
-        return moved
+    def advance_shadows(self, compared_states: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
+        """Advance the states of the other aggregation rules that the probe compares, given a round's participants."""
+        advanced = {}
+        for tag, rule in self._list_stateful_rules(compared_states).items():
+            sums = {name: np.zeros(0) for name in rule.ask(compared_states[tag], cohort)}
+            advanced[tag], _ = rule.step(compared_states[tag], cohort, sums)
+        return advanced
 
     def measure(
         self,
         grid: NodeGrid,
         params: Parameters,
         round: int,
-        own: RuleState,
-        shadows: Mapping[str, RuleState],
+        rule_state: RuleState,
+        compared_states: Mapping[str, RuleState],
         scale: Vector | None = None,
         correction: Any = None,
     ) -> ProbeResult:
-        """Probe a round before it is trained. `own` is the state of the rule, `correction` that of its correction.
+        """Measure the bias and variance of the update that the server would make in a round, before that round trains.
 
-        `scale` (N,) rescales each client's memory to the round's learning rate.
+        Parameters
+        ----------
+        grid : the back end on which all clients compute their updates.
+        params : the current global model.
+        round : the number of the next round.
+        rule_state, correction : the states of the run's aggregation rule and of its drift correction.
+        compared_states : the states of the compared rules, by label.
+        scale : (N,) the factors that rescale each client's stored update to the round's learning rate.
         """
         # All rules see the same cohorts, so that differences come from the rules alone.
         cohorts = cache(partial(self._draw_cohorts, round))
-        compare = partial(self._compare, round, own, shadows, correction, cohorts, scale)
+        compare = partial(self._estimate_all_rules, round, rule_state, compared_states, correction, cohorts, scale)
         adapters = self.adapters
         if adapters is None:
-            return compare(*self._collect_sketches(grid, params, round, own, correction, self.sketch), self.sketch)
+            return compare(
+                *self._collect_projected_updates(grid, params, round, rule_state, correction, self.sketch), self.sketch
+            )
         # A projection of the factors would not give their product.
-        rows = self._collect_sketches(grid, params, round, own, correction, self._unprojected)
+        rows = self._collect_projected_updates(grid, params, round, rule_state, correction, self._unprojected)
         fresh, stale = (drop_paused(adapters, part, round) for part in rows)
         project = self.sketch.apply
         factors = compare(project(fresh.astype(np.float32)), project(stale.astype(np.float32)), self.sketch)
@@ -370,8 +413,8 @@ class Prober:
         else:
             distances = ProductDistances(adapters, params, self.rule.server_rate(round))
             model = compare(fresh, stale, self._unprojected, distances)
-        both = {tag: one.with_factors(factors.estimates[tag]) for tag, one in model.estimates.items()}
-        return ProbeResult(both, model.full)
+        estimates = {tag: estimate.with_factors(factors.estimates[tag]) for tag, estimate in model.estimates.items()}
+        return ProbeResult(estimates, model.full)
 
     def measure_delay(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
         """Return the squared error that staleness causes in the mean update of the next server step.
@@ -385,15 +428,15 @@ class Prober:
         for tau in sorted(set(buffer.staleness.tolist()) - {0}):
             clients, repeats = np.unique(buffer.clients[buffer.staleness == tau], return_counts=True)
             models = state.in_flight.versions[buffer.round - 1 - tau].params, state.params
-            delayed, current = (self._collect_sketches(grid, params, *shared, clients)[0] for params in models)
+            delayed, current = (self._collect_projected_updates(grid, params, *shared, clients)[0] for params in models)
             error += np.einsum("i,ij->j", repeats / len(buffer), delayed - current)
         return float(np.einsum("i,i->", error, error))
 
-    def _compare(
+    def _estimate_all_rules(
         self,
         round: int,
-        own: RuleState,
-        shadows: Mapping[str, RuleState],
+        rule_state: RuleState,
+        compared_states: Mapping[str, RuleState],
         correction: Any,
         draw_cohorts: Callable[[], list[Cohort]],
         scale: Vector | None,
@@ -402,77 +445,84 @@ class Prober:
         sketch: RandomProjection,
         distances: Distances = EUCLIDEAN,
     ) -> ProbeResult:
-        """Estimate each rule's bias and variance from all deltas and memories (N, s), as `sketch` projected them."""
+        """Estimate each rule's bias and variance from all clients' new and stored updates, projected by `sketch`."""
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
-        found = {}
+        estimates = {}
         for tag, rule, state in [
-            (OWN, self.rule, own),
-            *((t, r, shadows[t]) for t, r in self._list_stateful_rules(shadows).items()),
+            (OWN, self.rule, rule_state),
+            *((t, r, compared_states[t]) for t, r in self._list_stateful_rules(compared_states).items()),
         ]:
-            altered = self._get_altering_correction(correction) if tag == OWN else None
-            plain = rule.linear and altered is None
+            nonlinear_correction = self._get_nonlinear_correction(correction) if tag == OWN else None
+            is_linear = rule.linear and nonlinear_correction is None
 
             def weigh(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
                 return compute_coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
             exact, noise = None, self.noise if tag == OWN else None
-            if plain and self.independent is not None and (noise is None or distances is EUCLIDEAN):
+            if is_linear and self.independent is not None and (noise is None or distances is EUCLIDEAN):
                 exact = compute_exact_moments(weigh, self.independent, fresh, stale, target, distances)
             if exact is not None and noise is not None:
-                moving = self.size if self.adapters is None else int(self._drop_paused(np.ones(self.size), round).sum())
-                exact = exact[0], exact[1] + moving * noise.deviation**2
+                num_trained = (
+                    self.size
+                    if self.adapters is None
+                    else int(self._zero_paused_factor(np.ones(self.size), round).sum())
+                )
+                exact = exact[0], exact[1] + num_trained * noise.deviation**2
             if exact is not None and self.chosen:
-                found[tag] = ProbeEstimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
+                estimates[tag] = ProbeEstimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
                 continue
             cohorts = draw_cohorts()
-            if plain:
+            if is_linear:
                 weights = self.population.weights
                 updates = [
                     combine_updates(compute_coefficients(rule, state, one, weights), one.clients, fresh, stale)
                     for one in cohorts
                 ]
             else:
-                updates = [compute_nonlinear_update(rule, state, cohort, fresh, stale, altered) for cohort in cohorts]
-                updates = [self._drop_paused(update, round) for update in updates]
+                updates = [
+                    compute_nonlinear_update(rule, state, cohort, fresh, stale, nonlinear_correction)
+                    for cohort in cohorts
+                ]
+                updates = [self._zero_paused_factor(update, round) for update in updates]
             if noise is not None:
                 drawn = (self._draw_noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
                 updates = [update + one for update, one in zip(updates, drawn, strict=True)]
-            found[tag] = estimate_bias_and_variance(np.stack(updates), target, distances)
+            estimates[tag] = estimate_bias_and_variance(np.stack(updates), target, distances)
             if exact is not None:
-                found[tag] = replace(found[tag], bias2_exact=exact[0], variance_exact=exact[1])
-        return ProbeResult(found, distances.square_norm(target))
+                estimates[tag] = replace(estimates[tag], bias2_exact=exact[0], variance_exact=exact[1])
+        return ProbeResult(estimates, distances.square_norm(target))
 
-    def _drop_paused(self, update: Vector, round: int) -> Vector:
+    def _zero_paused_factor(self, update: Vector, round: int) -> Vector:
         return update if self.adapters is None else drop_paused(self.adapters, update, round)
 
-    def _list_stateful_rules(self, shadows: Mapping[str, RuleState]) -> dict[str, Rule]:
-        """Return the rules that have a state. A checkpoint of an earlier version lacks the rules added since."""
-        return {tag: rule for tag, rule in self.rules.items() if tag in shadows}
+    def _list_stateful_rules(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
+        """Return the compared rules that have a state. An earlier release's checkpoint lacks rules added since."""
+        return {tag: rule for tag, rule in self.rules.items() if tag in compared_states}
 
     def _draw_noise(
         self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: RandomProjection
     ) -> Vector:
-        """Draw the privacy noise for one cohort, and return the rule's step for that noise alone."""
-        anew = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
-        _, step = self.rule.step(state, cohort, anew.add_noise({"update": np.zeros(self.size)}, cohort.round))
+        """Draw privacy noise for one sampled cohort, and return the model update that this noise alone would cause."""
+        reseeded = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
+        _, step = self.rule.step(state, cohort, reseeded.add_noise({"update": np.zeros(self.size)}, cohort.round))
         if step is None:
             return np.zeros(sketch.width)
-        projected: Vector = sketch.apply(self._drop_paused(step, cohort.round).astype(np.float32)[None])[0]
+        projected: Vector = sketch.apply(self._zero_paused_factor(step, cohort.round).astype(np.float32)[None])[0]
         return projected
 
-    def _get_altering_correction(self, state: RuleState) -> tuple[Correction, Any] | None:
-        """Return the correction of the run's rule with its state, if the correction changes the update."""
+    def _get_nonlinear_correction(self, state: RuleState) -> tuple[Correction, Any] | None:
+        """Return the run's drift correction with its state if it changes the server's update, and otherwise None."""
         correction = self.rule.corrected_by()
         return None if correction is None or correction.linear else (correction, state)
 
-    def _collect_sketches(
+    def _collect_projected_updates(
         self,
         grid: NodeGrid,
         params: Parameters,
         round: int,
-        own: RuleState,
-        corrected: Any,
+        rule_state: RuleState,
+        correction_state: Any,
         sketch: RandomProjection,
         clients: Ids | None = None,
     ) -> tuple[Vector, Vector]:
@@ -482,12 +532,12 @@ class Prober:
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
         count, ids = len(clients), dict(group_by_node(clients, grid.num_nodes))
-        everybody, correction = Cohort(round, clients), self.rule.corrected_by()
-        order = self.rule.order(own, everybody)
+        cohort, correction = Cohort(round, clients), self.rule.corrected_by()
+        order = self.rule.order(rule_state, cohort)
         if correction is not None:
-            order = order.beside(correction.order(corrected, everybody))
-        asked = {node: (params, clients[ids[node]], round, sketch, order.at(ids[node])) for node in ids}
-        parts = grid.call_nodes("probe", asked)
+            order = order.beside(correction.order(correction_state, cohort))
+        arguments = {node: (params, clients[ids[node]], round, sketch, order.at(ids[node])) for node in ids}
+        parts = grid.call_nodes("probe", arguments)
         fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():
             fresh[ids[node]], stale[ids[node]] = deltas, memories

@@ -1,4 +1,6 @@
-"""The probe for a model with LoRA adapters: bias and variance of the change of s B A, not of the factors.
+"""Measure the bias and variance of an update to a LoRA model by its effect on the weights, not on the factors.
+
+LoRA adds s B A to a layer's weights, where s is a constant scale and B and A are the trained low-rank factors.
 
 An update v = (dB, dA) at the server rate eta changes a layer by eta Y(v), where
 
@@ -32,7 +34,10 @@ from fedsim.models.lora.products import inner_products, multiply, square_norm_of
 
 @dataclass(frozen=True)
 class ProductDistances:
-    """Squared distances between updates (d,), measured by their effect Y on the model `params` at the rate `rate`."""
+    """Measures squared distances between updates of LoRA factors by the change that they cause in the layers' weights.
+
+    `params` is the current model, and `rate` is the server's learning rate.
+    """
 
     adapters: Adapters
     params: Parameters
@@ -41,11 +46,11 @@ class ProductDistances:
     def square_norm(self, update: Vector) -> float:
         """Return the squared norm of the change that an update causes in the model's weights."""
         layers = zip(self.adapters.factors(self.params), self.adapters.changes(update[None]), strict=True)
-        total = sum(square_norm_of_sum(*_factorize_change(*now, *change, self.rate)) for now, change in layers)
+        total = sum(square_norm_of_sum(*_factorize_change(*factors, *change, self.rate)) for factors, change in layers)
         return self.adapters.lora.scale**2 * total + float((update[self.adapters.others] ** 2).sum())
 
     def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
-        """Return |mean Y - Y(target)|^2 and each draw's |Y - mean Y|^2 (M,), for updates (M, d)."""
+        """Return the squared distance from the mean weight change of some updates to `target`, and to each sample."""
         mean = updates.mean(axis=0)
         deviations, others, scale = updates - mean, self.adapters.others, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
@@ -58,7 +63,10 @@ class ProductDistances:
         return distance, np.maximum(squares, 0.0)
 
     def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
-        """Return the exact squared bias and variance of Y(mean + sum_i (X_i - p_i) contributions_i)."""
+        """Return the exact squared bias and variance of the weight change when clients take part independently.
+
+        The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
+        """
         q, others, scale = p * (1 - p), self.adapters.others, self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
@@ -73,23 +81,28 @@ class ProductDistances:
         return bias, variance
 
     def _center_layers(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
-        """Yield for each layer B' and A' at `mean`, the factors of `rows`, and (Y(mean) - Y(target)) / s."""
+        """Yield each layer's terms for expanding the weight change around the update `mean`.
+
+        They are the factors B and A after applying `mean`, their updates in `rows`, and the difference between the
+        weight changes of `mean` and of `target`, without LoRA's scale.
+        """
         split = self.adapters.changes
         layers = self.adapters.factors(self.params), split(mean), split(rows), split((target - mean)[None])
-        for (b, a), (mean_b, mean_a), own, away in zip(*layers, strict=True):
+        for (b, a), (mean_b, mean_a), row_changes, target_change in zip(*layers, strict=True):
             moved = b + self.rate * mean_b, a + self.rate * mean_a
-            yield *moved, *own, -sum_products(*_factorize_change(*moved, *away, self.rate))
+            yield *moved, *row_changes, -sum_products(*_factorize_change(*moved, *target_change, self.rate))
 
 
 def embed_products(adapters: Adapters, params: Parameters, rows: Vector) -> Vector:
-    """Return vectors (k, k) with the same inner products as the changes of the model that `rows` (k, d) cause.
+    """Represent k LoRA updates by vectors of length k that have the same inner products as their weight changes.
 
-    With a moving base, the model changes by a linear combination of these, so the ordinary probe applies to them.
+    If the server corrects the base weights, as in FedEx-LoRA, the model changes by a linear combination of these weight
+    changes. Their bias and variance can then be measured with ordinary Euclidean distances.
     """
     others = rows[:, adapters.others]
     gram = multiply(others, others.T)
-    for now, change in zip(adapters.factors(params), adapters.changes(rows), strict=True):
-        gram += adapters.lora.scale**2 * inner_products(*_factorize_change(*now, *change, 1.0))
+    for factors, change in zip(adapters.factors(params), adapters.changes(rows), strict=True):
+        gram += adapters.lora.scale**2 * inner_products(*_factorize_change(*factors, *change, 1.0))
     if not np.isfinite(gram).all():  # The run is diverging.
         return np.full(gram.shape, np.nan)
     values, vectors = np.linalg.eigh(gram)
@@ -98,12 +111,15 @@ def embed_products(adapters: Adapters, params: Parameters, rows: Vector) -> Vect
 
 
 def drop_paused(adapters: Adapters, rows: Vector, round: int) -> Vector:
-    """Return updates (..., d) with zeros for the factor that the server does not move in a round."""
+    """Set updates (..., d) to zero for the LoRA factor that is frozen in a round."""
     paused = find_paused_entries(adapters.lora, adapters.layout, round)
     return rows if paused is None else np.where(paused, 0.0, rows)
 
 
 def _factorize_change(b: Vector, a: Vector, d_b: Vector, d_a: Vector, rate: float | Vector) -> tuple[Vector, Vector]:
-    """Return L (k, m, 2 r) and R (k, 2 r, n) with L_i R_i = B dA_i + dB_i (A + rate dA_i)."""
+    """Write the weight changes B dA_i + dB_i (A + rate dA_i) of k LoRA updates as products of two thin matrices.
+
+    The results have the shapes (k, m, 2 r) and (k, 2 r, n), for a layer of shape (m, n) and rank r.
+    """
     left = np.concatenate([np.broadcast_to(b, d_b.shape), d_b], axis=2)
     return left, np.concatenate([d_a, a + rate * d_a], axis=1)

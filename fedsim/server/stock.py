@@ -54,10 +54,10 @@ class StockStrategy(Coordinator):
         self.seed = seed
         self.adapters = adapters if adapters is not None and adapters.layers else None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
-        self._first = 0
+        self._first_node_id = 0
 
     def begin(self, params: Parameters) -> ServerState:
-        """Return the state before round 1. The Flower strategy keeps its state internally, so it is created again."""
+        """Return the server's state before round 1. The Flower strategy is created again to reset its state."""
         self.inner = shipped.build_strategy(self.config)
         self.state = ServerState(params.astype(np.float32, copy=False), None, None)
         return self.state
@@ -65,18 +65,18 @@ class StockStrategy(Coordinator):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Return the Flower strategy's messages. It sees only this round's available clients."""
+        """Have the Flower strategy build a round's training messages. It sees only the available clients."""
         state = self.state
         assert state is not None, "`begin` must be called first"
         self._cohort = Cohort(server_round, self.participation(server_round))
         if len(self._cohort) < self.wanted:  # Flower would wait forever for more clients to connect.
             return []
         nodes = sorted(grid.get_node_ids())
-        self._first = nodes[0]  # client i is node first + i
-        named = to_named_arrays(self.layout, state.params)
+        self._first_node_id = nodes[0]  # The nodes have consecutive ids, in the order of the clients.
+        model = to_named_arrays(self.layout, state.params)
         with _seed_global_generators(self.seed, server_round):
             messages = list(
-                self.inner.configure_train(server_round, named, config, _AvailableGrid(grid, self._cohort, nodes))
+                self.inner.configure_train(server_round, model, config, _AvailableGrid(grid, self._cohort, nodes))
             )
         for message in messages:
             _put_buffers(message.content, self.layout, state.params)
@@ -90,7 +90,7 @@ class StockStrategy(Coordinator):
         return averaged, metrics
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Aggregate with the Flower strategy, and return the round's result."""
+        """Aggregate a round's replies with the Flower strategy, and return the round's details for the metrics."""
         return self._aggregate_in_order(server_round, as_messages(replies))[0]
 
     def _aggregate_in_order(
@@ -99,11 +99,11 @@ class StockStrategy(Coordinator):
         """Aggregate the replies in the order of the clients, so that the sums do not depend on arrival order."""
         assert self.state is not None
         before = self.state.params
-        answers = sorted(replies, key=lambda message: message.metadata.src_node_id)
-        failed = [message.content for message in answers if records.RECORD in message.content]
-        ordered = [message for message in answers if records.RECORD not in message.content]
-        held = [_pop_buffers(message.content) for message in ordered]
-        received = [self._read(server_round, message, before[: self.layout.size]) for message in ordered]
+        messages = sorted(replies, key=lambda message: message.metadata.src_node_id)
+        failed = [message.content for message in messages if records.RECORD in message.content]
+        ordered = [message for message in messages if records.RECORD not in message.content]
+        client_buffers = [_pop_buffers(message.content) for message in ordered]
+        received = [self._convert_reply(server_round, message, before[: self.layout.size]) for message in ordered]
         averaged, metrics = (None, None)
         if ordered:
             try:
@@ -118,7 +118,7 @@ class StockStrategy(Coordinator):
         clients = np.array([reply.node for reply in received], np.int64)
         shares = np.array([reply.statistics["examples"] for reply in received], np.float64)
         if len(buffers) and shares.sum() > 0:
-            rows = np.array([row for row in held if row is not None], np.float64)
+            rows = np.array([row for row in client_buffers if row is not None], np.float64)
             buffers = (np.einsum("i,ij->j", shares, rows) / shares.sum()).astype(np.float32)
         self.state = ServerState(np.concatenate([params, buffers]) if len(buffers) else params, None, None)
         deltas = [reply.sums["delta"] for reply in received]
@@ -135,20 +135,20 @@ class StockStrategy(Coordinator):
         )
         return outcome, averaged, metrics
 
-    def _read(self, round: int, message: Message, before: Parameters) -> Reply:
+    def _convert_reply(self, round: int, message: Message, before: Parameters) -> Reply:
         """Convert a Flower reply to a `Reply`, for the round's metrics."""
         content = message.content
         local = {name: array.numpy() for name, array in content.array_records[ARRAYS].items()}
         delta = self.layout.flatten(local).astype(np.float64) - before
-        client = message.metadata.src_node_id - self._first
+        client = message.metadata.src_node_id - self._first_node_id
         metrics = content.metric_records[METRICS]
         examples, loss = float(np.sum(metrics["num-examples"])), float(np.sum(metrics["train_loss"]))
         statistics = {"clients": 1.0, "examples": examples, "loss": loss, "delta_square": float(delta @ delta)}
         return Reply(client, round, np.array([client]), {"delta": delta}, statistics)
 
 
-class _AvailableGrid(Grid):
-    """A view of the grid in which only this round's available clients are connected."""
+class _AvailableGrid:
+    """A view of a Flower `Grid` in which only the clients that are available in this round are connected."""
 
     def __init__(self, grid: Grid, cohort: Cohort, nodes: list[int]) -> None:
         self._grid = grid
@@ -157,24 +157,8 @@ class _AvailableGrid(Grid):
     def get_node_ids(self) -> Iterable[int]:
         return list(self._ids)
 
-    def set_run(self, run: Any) -> None:
-        self._grid.set_run(run)
-
-    @property
-    def run(self) -> Any:
-        return self._grid.run
-
-    def create_message(self, *args: Any, **kwargs: Any) -> Message:
-        return self._grid.create_message(*args, **kwargs)
-
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        return self._grid.push_messages(messages)
-
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        return self._grid.pull_messages(message_ids)
-
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        return self._grid.send_and_receive(messages, timeout=timeout)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._grid, name)
 
 
 @contextmanager
@@ -188,12 +172,12 @@ def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
 
 
 def _put_buffers(content: RecordDict, layout: Layout, params: Parameters) -> None:
-    """Add the buffers of a model (d + b,) to a message of the Flower strategy."""
+    """Add a model's buffers, such as batch norm statistics, to a training message of the Flower strategy."""
     if layout.buffers.size:
         content[BUFFERS] = arrays.record(**{BUFFERS: params[layout.size :]})
 
 
 def _pop_buffers(content: RecordDict) -> Parameters | None:
     """Remove and return the buffers in a client's reply, because the Flower strategy does not expect them."""
-    found: Any = content.pop(BUFFERS, None)
-    return None if found is None else found[BUFFERS].numpy()
+    record: Any = content.pop(BUFFERS, None)
+    return None if record is None else record[BUFFERS].numpy()

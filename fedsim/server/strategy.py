@@ -14,10 +14,10 @@ from typing import Any
 from zlib import adler32
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType
 from flwr.serverapp import Grid
 
-from fedsim.backends import arrays, records
+from fedsim.backends import records
 from fedsim.backends.grid import NodeGrid, Work
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.client_hooks import AHEAD, NOTHING, Order
@@ -25,7 +25,7 @@ from fedsim.core.coefficients import Coefficients, compute_coefficients, replace
 from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, RuleState, Sums, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten
-from fedsim.core.sums import BUFFERS as MOVED
+from fedsim.core.sums import BUFFERS as TRAINED_BUFFERS
 from fedsim.core.sums import (
     CORRECTION,
     DELTA,
@@ -55,7 +55,7 @@ class _OpenRound:
 
 
 class RuleStrategy(Coordinator):
-    """Runs an aggregation rule as a Flower strategy.
+    """A Flower strategy that runs one of fedsim's aggregation rules, such as FedAvg or FedStale.
 
     Parameters
     ----------
@@ -63,17 +63,17 @@ class RuleStrategy(Coordinator):
     population : the N clients, with their objective weights and, if known, their participation probabilities.
     participation : maps a round to the ids of its participants, in ascending order.
     num_nodes : the number of nodes. Client i is on node i mod num_nodes.
-    coarse : whether memories are stored with less precision than float32.
-    variance : whether to also request sum_S delta_i, for the `update_variance` metric.
-    remember : whether clients store their deltas. None leaves it to the rule. A probe needs them with every rule.
-    rates : the learning rate by round, if memories must be rescaled to the current learning rate.
+    has_rounded_memories : whether the clients' stored updates have less precision than float32.
+    measures_variance : whether to also request the unweighted sum of the updates, for the `update_variance` metric.
+    stores_updates : whether clients store their updates. None leaves it to the rule. A probe needs them with any rule.
+    learning_rates : the learning rate by round, if stored updates must be rescaled to the current learning rate.
     layout : the model's tensors, which some server optimizers need, and its buffers. The buffers follow the parameters.
         The rule does not see them; they are averaged over the participants with the objective weights.
     noise : the privacy noise that the server adds to the rule's sum.
-    members : the run's ids of the population's clients, in ascending order, if the population is a subset (a cluster).
-    pace : a factor for the server's learning rate.
-    offline : whether absent clients train too, also if the rule does not ask for it.
+    client_ids : the run's ids of the population's clients, in ascending order, if the population is one cluster.
+    server_lr_factor : a factor for the server's learning rate.
     adapters : the model's LoRA adapters, if it has any.
+    trains_offline : whether absent clients train too, even if the rule does not ask for it.
     """
 
     def __init__(
@@ -117,8 +117,8 @@ class RuleStrategy(Coordinator):
         return self.layout is not None and self.layout.buffers.writable > 0
 
     def begin(self, params: Parameters) -> ServerState:
-        """Initialize and return the state before round 1."""
-        optimizer, trained = self.rule.server_optimizer, params[: len(params) - self.buffers]  # `[:-0]` would be empty
+        """Initialize and return the server's state before round 1, with `params` as the global model."""
+        optimizer, trained = self.rule.server_optimizer, params[: len(params) - self.buffers]  # `[:-0]` would be empty.
         self.state = ServerState(
             params.astype(np.float32, copy=False),
             self.rule.start(trained, self.population),
@@ -129,40 +129,38 @@ class RuleStrategy(Coordinator):
         return self.state
 
     def compute_rescaling(self, state: ServerState, round: int) -> Vector | None:
-        """Return the factors (N,) that rescale the memories to a round's learning rate, or None without rescaling."""
-        if self.rates is None or state.written is None:
+        """Return each client's factor for rescaling its stored update to a round's learning rate; None if unused."""
+        if self.rates is None or state.stored_in_round is None:
             return None
-        return compute_rescaling_factors(self.rates, state.written, round)
+        return compute_rescaling_factors(self.rates, state.stored_in_round, round)
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the running means of the correction, then that of the rule."""
+        """Yield the server's running means of the clients' stored vectors, as (name, mean, client weights)."""
         weights, scale = self.population.weights, self.compute_rescaling(state, round)
         if self.correction is not None:
             for name, mean in self.correction.memory_means(state.correction).items():
                 yield name, mean, weights
-        held = self.rule.memory_mean(state.rule)
-        if held is not None:
-            yield DELTA, held, weights if scale is None else weights * scale
+        running_mean = self.rule.memory_mean(state.rule)
+        if running_mean is not None:
+            yield DELTA, running_mean, weights if scale is None else weights * scale
 
     def _rescale_mean(self, rates: Rates, state: ServerState, round: int) -> ServerState:
-        """Return the state with the running mean of the memories rescaled to a round's learning rate."""
+        """Return the server's state with its running mean of the stored updates rescaled to a round's learning rate."""
         if round == 1:  # There are no memories yet.
             return state
         factor, mean = compute_rate_ratio(rates(round), rates(round - 1)), self.rule.memory_mean(state.rule)
-        return (
-            state
-            if factor == 1.0 or mean is None
-            else replace(state, rule=replace_array(state.rule, mean, factor * mean))
-        )
+        if factor == 1.0 or mean is None:
+            return state
+        return replace(state, rule=replace_array(state.rule, mean, factor * mean))
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Select the participants and return one message for each of their nodes. All share one model record."""
+        """Choose a round's participants, and build one training message for each node that holds some of them."""
         if self.state is None:
             self.begin(arrays[records.PARAMS].numpy())
         tasks = self.choose_tasks(server_round)
-        model, node_ids = self._record_models(arrays, tasks), sorted(grid.get_node_ids())
+        model, node_ids = self._build_model_record(arrays, tasks), sorted(grid.get_node_ids())
         return [
             Message(
                 records.encode_task(task, model),
@@ -173,133 +171,130 @@ class RuleStrategy(Coordinator):
             for node, task in tasks.items()
         ]
 
-    def _record_models(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
-        """Return the large arrays of a round, which the messages of all its tasks share."""
+    def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
+        """Return the Flower record with the global model and other arrays, which all messages of a round share."""
         assert self._round is not None, "`choose_tasks` starts a round"
         return records.build_model_record(arrays, self._round.order)
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
-        """Select the participants, and return the nodes' messages, or tasks if the grid accepts them (`near`)."""
+        """Choose a round's participants, and return tasks for nodes on this machine, or else Flower messages."""
         return self.choose_tasks(server_round) if grid.near else super().choose(server_round, grid)
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
-        """Select the participants, call the rule's `ask`, and return a task for each of their nodes, in node order."""
+        """Choose a round's participants, and return a task per node: which clients train and which sums to send."""
         state = self.state
         assert state is not None, "`begin` must be called first"
         if self.rates is not None:
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
             state = self._rescale_mean(self.rates, state, server_round)
-        cohort = self._select_cohort(server_round)
-        asked, scale = self._build_requests(state, cohort), self.compute_rescaling(state, server_round)
+        cohort = self._choose_cohort(server_round)
+        requests, scale = self._build_requests(state, cohort), self.compute_rescaling(state, server_round)
         if scale is not None:
-            asked = {name: one.rescaled(scale, cohort.clients) for name, one in asked.items()}
-        planned = plan_sums(asked, len(cohort), coarse=self.coarse, variance=self.variance)
+            requests = {name: request.rescaled(scale, cohort.clients) for name, request in requests.items()}
+        sum_plan = plan_sums(requests, len(cohort), coarse=self.coarse, variance=self.variance)
         if self._averages_buffers:
-            mean = LinearSum(self.population.weights[cohort.clients], of=MOVED)
-            planned = replace(planned, sent={**planned.sent, BUFFERS: mean})
+            mean = LinearSum(self.population.weights[cohort.clients], of=TRAINED_BUFFERS)
+            sum_plan = replace(sum_plan, sent={**sum_plan.sent, BUFFERS: mean})
         order = self.order(state, cohort)
         if self.lora is not None:
-            planned = replace(planned, sent={**planned.sent, **self.lora.requests()})
+            sum_plan = replace(sum_plan, sent={**sum_plan.sent, **self.lora.requests()})
             order = order.beside(self.lora.order(cohort, scale))
-        everywhere = planned.needs_all_nodes
+        everywhere = sum_plan.needs_all_nodes
         if order is not NOTHING:
             # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.sent()
-        self._round = _OpenRound(cohort, planned, order, state)
+        self._round = _OpenRound(cohort, sum_plan, order, state)
         tasks = {}
         clients = self.members[cohort.clients]
         receivers = self._find_receivers(state, server_round)
         offline = self._group_by_node(np.setdiff1d(self.members, clients, assume_unique=True)) if self.offline else {}
-        for node, places in group_by_node(clients, self.num_nodes, everywhere=everywhere or bool(receivers or offline)):
-            if not (len(places) or everywhere or node in receivers or node in offline):
+        for node, positions in group_by_node(
+            clients, self.num_nodes, everywhere=everywhere or bool(receivers or offline)
+        ):
+            if not (len(positions) or everywhere or node in receivers or node in offline):
                 continue
-            # Indices into `members`.
-            living = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None
+            # These are indices into this strategy's population, not client ids of the run.
+            node_clients = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None
             tasks[node] = Task(
                 round=server_round,
                 params=state.params,
-                clients=clients[places],
+                clients=clients[positions],
                 sums={
-                    name: one.at(places) if living is None else select_node_share(one, places, living)
-                    for name, one in planned.sent.items()
+                    name: request.at(positions)
+                    if node_clients is None
+                    else select_node_share(request, positions, node_clients)
+                    for name, request in sum_plan.sent.items()
                 },
                 remember=self.remember,
-                order=order if order is NOTHING else order.at(places),
-                everyone=None if living is None else self.members[living],
+                order=order if order is NOTHING else order.at(positions),
+                everyone=None if node_clients is None else self.members[node_clients],
                 receivers=receivers.get(node),
                 offline=offline.get(node),
             )
         return tasks
 
     def _find_receivers(self, state: ServerState, round: int) -> dict[int, Ids]:
-        """Return, by node, the clients that store the server's model as their own before a round."""
+        """Return, by node, the clients that replace their local model with the global model before a round."""
         if not self.rule.keeps_models:
             return {}
         return self._group_by_node(self.members[self.rule.receivers(state.rule, round)])
 
     def _group_by_node(self, clients: Ids) -> dict[int, Ids]:
-        return {node: clients[places] for node, places in group_by_node(clients, self.num_nodes)}
+        return {node: clients[positions] for node, positions in group_by_node(clients, self.num_nodes)}
 
-    def _select_cohort(self, round: int) -> Cohort:
-        """Return the clients whose updates a round expects."""
+    def _choose_cohort(self, round: int) -> Cohort:
+        """Return the clients that are asked to send an update in a round."""
         return Cohort(round, self.participation(round))
 
-    def _receive(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
-        """Return the clients that delivered, with their statistics."""
+    def _build_received_cohort(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
+        """Return the clients whose updates arrived in a round, with their summed statistics such as the loss."""
         clients = np.sort(np.concatenate([reply.clients for reply in replies] or [np.zeros(0, np.int64)]))
-        here = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
-        return Cohort(invited.round, here, add_exactly(reply.statistics for reply in replies))
+        indices = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
+        return Cohort(invited.round, indices, add_exactly(reply.statistics for reply in replies))
 
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Return the rule's sums with the server's privacy noise added, if there is any."""
         return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
     def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
-        """Return the sums that the rule and its correction request. The correction's names get a prefix."""
-        asked = dict(self.rule.ask(state.rule, cohort))
+        """Return the sums of client vectors that the aggregation rule and its drift correction need, by name."""
+        requests = dict(self.rule.ask(state.rule, cohort))
         if self.correction is not None:
-            asked |= {CORRECTION + name: one for name, one in self.correction.ask(state.correction, cohort).items()}
-        return asked
+            requests |= {
+                CORRECTION + name: request for name, request in self.correction.ask(state.correction, cohort).items()
+            }
+        return requests
 
     def order(self, state: ServerState, cohort: Cohort) -> Order:
-        """Return what the rule and its correction send to the clients in addition to the model."""
-        own = self.rule.order(state.rule, cohort)
-        return own if self.correction is None else own.beside(self.correction.order(state.correction, cohort))
-
-    def aggregate_train(
-        self, server_round: int, replies: Iterable[Message]
-    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Run `step`, and return the new model as a Flower record."""
-        outcome = self.step(server_round, replies)
-        assert self.state is not None, "`step` sets the state"
-        return arrays.record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
+        """Return the data that the aggregation rule and its drift correction send to the clients with the model."""
+        instructions = self.rule.order(state.rule, cohort)
+        return (
+            instructions
+            if self.correction is None
+            else instructions.beside(self.correction.order(state.correction, cohort))
+        )
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Add up the nodes' sums in ascending order, call the rule's `step`, and update the model."""
+        """Add up the nodes' replies in a fixed order, apply the aggregation rule, and update the global model."""
         current = self._round
         assert current is not None
         assert current.invited.round == server_round, "`step` must follow `choose` of the same round"
         # Replies arrive in any order, and floating-point sums depend on the order.
         received = sorted(_decode_replies(replies), key=lambda reply: reply.node)
-        cohort = self._receive(current.invited, received)
+        cohort = self._build_received_cohort(current.invited, received)
         size = len(current.state.params) - self.buffers
         sums = reduce([reply.sums for reply in received], current.plan.sent, size, self.buffers)
-        own, corrected = current.plan.split_by_requester(sums)
-        asked = self._complete_sums(own, current.invited, received)
-        rule_state, update = _step_rule(self.rule, current.state.rule, cohort, asked, size)
-        noted = (
-            current.state
-            if current.state.written is None
-            else _mark_written(current.state, current.state.written, cohort)
-        )
-        noted, update = self._apply_correction(noted, cohort, corrected, update)
+        raw_sums, correction_sums = current.plan.split_by_requester(sums)
+        rule_sums = self._complete_sums(raw_sums, current.invited, received)
+        rule_state, update = _step_rule(self.rule, current.state.rule, cohort, rule_sums, size)
+        state, update = self._apply_correction(_mark_stored(current.state, cohort), cohort, correction_sums, update)
         update = update if self.lora is None else self.lora.mask(update, server_round)
-        averaged = replace(self._average_buffers(noted, cohort, sums), rule=rule_state)
+        averaged = replace(self._average_buffers(state, cohort, sums), rule=rule_state)
         rate = self.pace * self.rule.server_rate(server_round)
         self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
-        used, adapters = self._compute_coefficients(current.state, cohort), None
+        coefficients, adapters = self._compute_coefficients(current.state, cohort), None
         if self.lora is not None:
-            self.state, adapters = self.lora.finish(current.state, self.state, cohort, sums, used, rate)
+            self.state, adapters = self.lora.finish(current.state, self.state, cohort, sums, coefficients, rate)
         proportional = current.plan.cohort
         return RoundResult(
             invited=current.invited,
@@ -309,9 +304,9 @@ class RuleStrategy(Coordinator):
             cohort_sum=sums[proportional[0]] * proportional[1] if proportional else None,
             replies=tuple(received),
             failures=tuple(failure for reply in received for failure in reply.failures),
-            used=used,
+            used=coefficients,
             diagnostics=self.rule.diagnostics(current.state.rule, cohort),
-            extra_bytes=_extra_bytes(current.order, current.plan, size, self._count_paused(server_round)),
+            extra_bytes=_count_extra_bytes(current.order, current.plan, size, self._count_paused(server_round)),
             adapters=adapters,
         )
 
@@ -319,10 +314,10 @@ class RuleStrategy(Coordinator):
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         state = state or self.state
         assert state is not None, "`begin` must be called first"
-        anybody = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
-        planned = plan_sums(self._build_requests(state, anybody), 1, coarse=self.coarse, variance=self.variance)
+        one_client = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
+        sum_plan = plan_sums(self._build_requests(state, one_client), 1, coarse=self.coarse, variance=self.variance)
         size = len(state.params) - self.buffers
-        return _extra_bytes(self.order(state, anybody), planned, size, self._count_paused(round))
+        return _count_extra_bytes(self.order(state, one_client), sum_plan, size, self._count_paused(round))
 
     def _count_paused(self, round: int) -> int:
         return 0 if self.lora is None else self.lora.count_paused(round)
@@ -330,7 +325,7 @@ class RuleStrategy(Coordinator):
     def _apply_correction(
         self, state: ServerState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ServerState, Vector | None]:
-        """Pass the rule's update through the correction's `step`, if there is a correction."""
+        """Let the client drift correction, if there is one, update its state and change the aggregated update."""
         if self.correction is None:
             return state, update
         after, update = self.correction.step(
@@ -339,37 +334,39 @@ class RuleStrategy(Coordinator):
         return replace(state, correction=after), update
 
     def _average_buffers(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
-        """Set the buffers to the participants' weighted mean, sum_S a_i b_i / sum_S a_i. An empty round keeps them."""
-        mass = float(self.population.weights[cohort.clients].sum())
-        if self.layout is None or not self._averages_buffers or mass == 0.0:
+        """Set the global model's buffers to the participants' weighted mean buffers. Empty rounds keep them."""
+        total_weight = float(self.population.weights[cohort.clients].sum())
+        if self.layout is None or not self._averages_buffers or total_weight == 0.0:
             return state
         params = state.params.copy()
         first, writable = self.layout.size, self.layout.buffers.writable
-        params[first : first + writable] = sums[BUFFERS][:writable] / mass
+        params[first : first + writable] = sums[BUFFERS][:writable] / total_weight
         return replace(state, params=params)
 
     def _compute_coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
-        """Return the update as coefficients of the deltas and memories, or None if it is not linear in them."""
+        """Return the weights of the new and stored updates in the server's update. None for a nonlinear rule."""
         if not self.rule.linear or (self.correction is not None and not self.correction.linear):
             return None
         try:
-            found = compute_coefficients(self.rule, before.rule, cohort, self.population.weights)
+            coefficients = compute_coefficients(self.rule, before.rule, cohort, self.population.weights)
         except PluginError as error:
             advice = (
                 "fedsim called the rule with unit vectors to find its coefficients. If the rule is not linear (for "
                 "example, it uses a norm or momentum), set linear = False"
             )
             raise PluginError(f"{error}; {advice}", error.details) from error
-        return found if self.rates is None else found.rescaled(self.compute_rescaling(before, cohort.round))
+        return (
+            coefficients if self.rates is None else coefficients.rescaled(self.compute_rescaling(before, cohort.round))
+        )
 
 
-def _extra_bytes(order: Order, planned: SumPlan, size: int, paused: int = 0) -> tuple[int, int] | None:
-    """Return the bytes sent down and up in addition to the model and the delta.
+def _count_extra_bytes(order: Order, sum_plan: SumPlan, size: int, paused: int = 0) -> tuple[int, int] | None:
+    """Return the bytes that a client downloads and uploads besides the model and its update. None if nothing is sent.
 
-    Each vector is d float32 values. Clients do not send its `paused` entries, so the result can be negative.
+    Each vector has `size` float32 values. Clients do not send the `paused` (frozen) ones, so a count can be negative.
     """
     shared = len(order.shared.keys() - {AHEAD})
-    return None if order.silent else (4 * size * shared, 4 * ((size - paused) * planned.vectors - size))
+    return None if order.silent else (4 * size * shared, 4 * ((size - paused) * sum_plan.vectors - size))
 
 
 def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int) -> tuple[RuleState, Vector | None]:
@@ -391,17 +388,19 @@ def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: i
 def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
     """Return a checksum of each array and number in a state, by name; empty if NumPy cannot read them."""
     try:
-        flat = {name: (one.shape, np.ascontiguousarray(one).reshape(-1)) for name, one in flatten(state).items()}
+        flat = {name: (array.shape, np.ascontiguousarray(array).reshape(-1)) for name, array in flatten(state).items()}
         return {name: (shape, adler32(row.view(np.uint8).data)) for name, (shape, row) in flat.items()}
     except (TypeError, ValueError, RuntimeError):  # Tensors with other dtypes, or that require grad.
         return {}
 
 
-def _mark_written(state: ServerState, before: Ids, cohort: Cohort) -> ServerState:
-    """Record that the cohort's memories were stored in this round."""
-    written = before.copy()
-    written[cohort.clients] = cohort.round
-    return replace(state, written=written)
+def _mark_stored(state: ServerState, cohort: Cohort) -> ServerState:
+    """Record in the server's state that the participants stored their updates in this round, if it tracks that."""
+    if state.stored_in_round is None:
+        return state
+    stored_in_round = state.stored_in_round.copy()
+    stored_in_round[cohort.clients] = cohort.round
+    return replace(state, stored_in_round=stored_in_round)
 
 
 def _decode_replies(replies: Iterable[Message | Reply]) -> list[Reply]:

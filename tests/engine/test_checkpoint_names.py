@@ -54,4 +54,4 @@ def test_totals_come_back_from_what_was_saved_as_a_ledger() -> None:
     found = restore(state(0.0), saved)
     assert found.totals.weights is not None
     assert (found.round, found.totals.virtual_s, found.totals.weights.rounds) == (7, 7.0, 7)
-    assert found.totals.effective.tolist() == [7.0, 7.0, 7.0]
+    assert found.totals.effective_weights.tolist() == [7.0, 7.0, 7.0]

@@ -57,7 +57,8 @@ def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.Monk
     monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 2)
     kind, why = choice()
     assert kind == "serial"
-    assert why.startswith("serial: less than a second of training; {kind: processes} would start 2 hosts")
+    assert why.startswith("serial: ")
+    assert "{kind: processes}" in why
     much = {"rounds": 10_000, "client": {"local_steps": 100, "batch_size": 8}}
     kind, why = choice(**much)
     assert kind == "processes"

@@ -36,12 +36,12 @@ from fedsim.system.files import atomic_folder, check_path
 from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
 
 
-def _add_found(manifest: dict[str, Any]) -> dict[str, Any]:
-    """Migrate a manifest from format 1 to 2, which always has `found` and names no Python modules in state.npz."""
+def _migrate_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
+    """Convert a checkpoint manifest from format 1 to format 2, in which the key `found` is always present."""
     return {"found": {}, **manifest}
 
 
-CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_add_found,))
+CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_migrate_format_1,))
 FORMAT = CHECKPOINT_FORMAT.version
 FOLDER = "checkpoints"
 MANIFEST, STATE = "manifest.json", "state.npz"
@@ -49,7 +49,18 @@ MANIFEST, STATE = "manifest.json", "state.npz"
 
 @dataclass(frozen=True)
 class Manifest:
-    """A checkpoint's metadata. `found` holds the latest evaluation and probe, for the summary of a resumed run."""
+    """The content of a checkpoint's manifest.json: which run and round it belongs to, and the hash of each file.
+
+    Attributes
+    ----------
+    format : the version of the checkpoint format.
+    run : the id of the run.
+    round : the last round that the checkpoint includes.
+    scenario_hash : the hash of the run's scenario.
+    versions : the software versions and the hardware that wrote the checkpoint.
+    files : the SHA-256 hash and the size of each file, by name.
+    found : the results of the latest evaluation and bias/variance probe, for the summary of a resumed run.
+    """
 
     format: int
     run: str
@@ -62,7 +73,7 @@ class Manifest:
 
 @dataclass(frozen=True)
 class VerifiedCheckpoint:
-    """A checkpoint that passed verification."""
+    """A checkpoint whose files are complete and match the hashes in its manifest."""
 
     place: Path | CheckpointURL
     manifest: Manifest
@@ -74,7 +85,7 @@ class VerifiedCheckpoint:
         return self.manifest.round
 
     def read_arrays(self) -> Mapping[str, npt.NDArray[Any]]:
-        """Return the arrays in state.npz."""
+        """Return the saved server state as arrays by name, from the checkpoint's file state.npz."""
         if isinstance(self.place, CheckpointURL):
             assert self.arrays is not None, "`check` reads the arrays of a remote checkpoint"
             return self.arrays
@@ -82,7 +93,12 @@ class VerifiedCheckpoint:
             return dict(arrays)
 
     def load_state(self, template: Any, modules: Sequence[str] = ()) -> Any:
-        """Rebuild the saved state from its arrays. The parameters are those of `fedsim.core.state.restore`.
+        """Load the run's state from the checkpoint.
+
+        Parameters
+        ----------
+        template : any state of the same run. It supplies the dataclasses into which the arrays are loaded.
+        modules : the plugin modules in which to look for dataclasses that `template` does not contain.
 
         Raises
         ------
@@ -94,26 +110,30 @@ class VerifiedCheckpoint:
                 template if OUTLINE in arrays else _drop_unsaved_probe_rules(template, arrays), arrays, modules
             )
         except KeyError as error:
-            text = f"{self.place}: lacks {error.args[0]}, because another fedsim version wrote it; start a new run"
-            raise NoCheckpointError(text) from error
+            raise NoCheckpointError(
+                f"{self.place}: the checkpoint lacks {error.args[0]}, because another fedsim version wrote it; "
+                "start a new run"
+            ) from error
         except (OSError, ValueError, TypeError, AttributeError, EOFError, BadZipFile) as error:
-            raise NoCheckpointError(f"{self.place}: {STATE} does not match this run's state ({error})") from error
+            raise NoCheckpointError(
+                f"{self.place}: {STATE} does not match this run's state ({error}); start a new run"
+            ) from error
 
 
 def _drop_unsaved_probe_rules(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Drop from a state template the probed strategies that a checkpoint of release 0.1 does not contain.
+    """Adapt a state template to a checkpoint of release 0.1, whose bias/variance probe compared fewer strategies.
 
-    Such a checkpoint does not record the structure of its state, and the probe covers more strategies today.
+    Such a checkpoint does not record the structure of its state, so the template must match the saved strategies.
     """
     progress = getattr(template, "progress", None)
-    if progress is None or not getattr(progress, "shadows", None):
+    if progress is None or not getattr(progress, "compared_rule_states", None):
         return template
-    shadows = {
+    saved_states = {
         tag: state
-        for tag, state in progress.shadows.items()
+        for tag, state in progress.compared_rule_states.items()
         if flatten(state, f"progress.shadows.{tag}").keys() <= arrays.keys()
     }
-    return replace(template, progress=replace(progress, shadows=shadows))
+    return replace(template, progress=replace(progress, compared_rule_states=saved_states))
 
 
 def folder_name(round: int) -> str:
@@ -134,18 +154,24 @@ def write(
     found: Mapping[str, Any],
     at: Callable[[str], None] = lambda step: None,
 ) -> None:
-    """Write a checkpoint, and delete all but the latest `keep`.
+    """Write a checkpoint of a run, and delete old checkpoints.
 
-    `write_nodes` makes the hosts write their nodes' files into a folder. For a remote folder it returns the files'
-    hashes. `at` is called before each step.
+    Parameters
+    ----------
+    base : the folder or URL that holds the run's checkpoints.
+    state : the state of the training loop.
+    write_nodes : makes the workers save their clients' state into a folder. For a URL, it returns the files' hashes.
+    run, round, scenario_hash, versions, latest_results : the metadata for the manifest.
+    keep : the number of checkpoints to keep, including the new one.
+    on_step : is called with the name of each step before that step, for profiling and for fault tests.
 
     Raises
     ------
     DiskError : the checkpoint cannot be written. Earlier checkpoints are not affected.
     """
+    manifest = Manifest(FORMAT, run, round, scenario_hash, versions, {}, found)
     if isinstance(base, CheckpointURL):
-        about: dict[str, Any] = {"run": run, "round": round, "scenario_hash": scenario_hash, "versions": versions}
-        _write_remote(base, state, write_nodes, **about, keep=keep, found=found, at=at)
+        _write_remote(base, state, write_nodes, manifest, keep, at)
         return
     final = base / folder_name(round)
     if final.exists():  # It was written before a rollback. If it is intact, its content is identical.
@@ -161,7 +187,7 @@ def write(
         at("checkpoint.nodes")
         write_nodes(folder)
         # The hashes are computed from the disk, so that they cover the hosts' files too.
-        manifest = Manifest(FORMAT, run, round, scenario_hash, versions, hash_files(folder), found)
+        manifest = replace(manifest, files=hash_files(folder))
         at("checkpoint.manifest")
         (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
         at("checkpoint.rename")
@@ -173,12 +199,12 @@ def write(
 
 
 def _pack_state(state: Any) -> Mapping[str, npt.NDArray[Any]]:
-    """Return a run's state as arrays."""
+    """Convert the state of a run to named arrays. Raise PluginError if a plugin's state cannot be converted."""
     try:
         return pack_state(state)
     except UnsavableError as error:  # The state of a custom rule, correction or server optimizer.
         raise PluginError(
-            f"the state cannot be saved: {error}; build the state from numbers, strings, arrays and None, in "
+            f"the strategy's state cannot be saved: {error}; build it from numbers, strings, arrays and None, in "
             "dataclasses, mappings, tuples and lists"
         ) from error
 
@@ -187,38 +213,35 @@ def _write_remote(
     base: CheckpointURL,
     state: Any,
     write_nodes: Callable[[Path | CheckpointURL], Digests],
-    *,
-    run: str,
-    round: int,
-    scenario_hash: str,
-    versions: Mapping[str, str],
+    manifest: Manifest,
     keep: int,
-    found: Mapping[str, Any],
-    at: Callable[[str], None],
+    on_step: Callable[[str], None],
 ) -> None:
-    """Write a checkpoint to a store without atomic renames. The manifest is written last and deleted first."""
-    final = base / folder_name(round)
+    """Write a checkpoint to remote storage, which has no atomic rename.
+
+    A checkpoint counts only if it has a manifest, so the manifest is written last and deleted first.
+    """
+    final = base / folder_name(manifest.round)
     final.remove(MANIFEST)  # This also removes the files of an interrupted attempt.
     with TemporaryDirectory(prefix="fedsim-") as name:
         folder = Path(name)
         save_arrays(folder / STATE, _pack_state(state))
-        at("checkpoint.nodes")
+        on_step("checkpoint.nodes")
         files = final.upload(folder) | write_nodes(final)
-        at("checkpoint.manifest")
+        on_step("checkpoint.manifest")
         (folder / STATE).unlink()  # It is already uploaded, and only the manifest remains.
-        manifest = Manifest(FORMAT, run, round, scenario_hash, versions, files, found)
-        (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
+        (folder / MANIFEST).write_text(json.dumps(asdict(replace(manifest, files=files)), indent=1))
         final.upload(folder)
-    at("checkpoint.prune")
-    earlier = [name for name in base.list_names() if name < folder_name(round)]
-    whole = [name for name in earlier if (base / name).has_file(MANIFEST)]  # The others were interrupted.
-    kept = whole[max(0, len(whole) - (keep - 1)) :]
+    on_step("checkpoint.prune")
+    earlier = [name for name in base.list_names() if name < folder_name(manifest.round)]
+    complete = [name for name in earlier if (base / name).has_file(MANIFEST)]  # The others were interrupted.
+    retained = complete[max(0, len(complete) - (keep - 1)) :]
     for name in earlier:
-        if name not in kept:
+        if name not in retained:
             (base / name).remove(MANIFEST)
 
 
-def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> VerifiedCheckpoint:
+def check(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -> VerifiedCheckpoint:
     """Verify a checkpoint's manifest and the hash of every file, and return the checkpoint.
 
     Raises
@@ -226,16 +249,16 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> V
     NoCheckpointError : the checkpoint is incomplete, was altered, or belongs to another run.
     NewerFormatError : a newer fedsim wrote it.
     """
-    if isinstance(place, CheckpointURL):
+    if isinstance(location, CheckpointURL):
         with TemporaryDirectory(prefix="fedsim-") as name:
             # Keep the folder's name, because it is compared with the round in the manifest.
-            path = Path(name) / str(place).rpartition("/")[2]
+            path = Path(name) / str(location).rpartition("/")[2]
             path.mkdir()
-            place.download(path)
+            location.download(path)
             saved = check(path, run, scenario_hash)
             with np.load(path / STATE, allow_pickle=False) as arrays:
-                return VerifiedCheckpoint(place, saved.manifest, dict(arrays))
-    path = place
+                return VerifiedCheckpoint(location, saved.manifest, dict(arrays))
+    path = location
 
     def rejection(reason: str) -> NoCheckpointError:
         return NoCheckpointError(f"checkpoint {path.name} rejected: {reason}")
@@ -264,8 +287,8 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> V
             raise rejection(f"{name} is missing")
         if file.stat().st_size != size:
             raise rejection(f"{name} has {file.stat().st_size} bytes instead of {size}")
-        if _hash_file(file) != digest:
-            raise rejection(f"sha256 of {name} differs")
+        if hash_file(file) != digest:
+            raise rejection(f"the sha256 of {name} differs from the one in its manifest")
     return VerifiedCheckpoint(path, manifest)
 
 
@@ -284,9 +307,8 @@ def find_newest_checkpoint(
     ------
     NoCheckpointError : a checkpoint was rejected, and no other one can be used.
     """
-    found = reversed(list_checkpoints(base))
     reasons = []
-    for path in found:
+    for path in reversed(list_checkpoints(base)):
         try:
             saved = check(path, run, scenario_hash)
         except NoCheckpointError as error:
@@ -296,7 +318,7 @@ def find_newest_checkpoint(
         if before is None or saved.round < before:  # A later checkpoint is valid, but cannot be used.
             return saved
     if reasons:
-        raise NoCheckpointError("; ".join(reasons) + "; no valid checkpoint is left")
+        raise NoCheckpointError("; ".join(reasons) + "; no valid checkpoint is left, so start a new run")
     return None
 
 
@@ -325,6 +347,7 @@ def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []
 
 
-def _hash_file(path: Path) -> str:
-    with path.open("rb") as file:
+def hash_file(path: str | Path) -> str:
+    """Return the SHA-256 hash of a file's content, in hexadecimal."""
+    with open(path, "rb") as file:
         return file_digest(file, "sha256").hexdigest()

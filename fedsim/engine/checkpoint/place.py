@@ -12,16 +12,16 @@ from fedsim.system.remote_folder import CheckpointURL, is_url
 
 def locate_checkpoints(scenario: Scenario, folder: Path, run: str) -> Path | CheckpointURL:
     """Return the location of a run's checkpoints: in the run folder, in another folder, or at a URL."""
-    chosen = scenario.checkpoint and scenario.checkpoint.path
-    if not chosen:
+    path = scenario.checkpoint and scenario.checkpoint.path
+    if not path:
         return folder / FOLDER
-    if is_url(chosen):
-        return CheckpointURL(chosen).check() / run
-    return check_base_folder(resolve_output_path(chosen.removeprefix("file://"), folder) / run)
+    if is_url(path):
+        return CheckpointURL(path).check() / run
+    return check_base_folder(resolve_output_path(path.removeprefix("file://"), folder) / run)
 
 
 def check_checkpoint_path(scenario: Scenario) -> None:
     """Raise ScenarioError if `checkpoint.path` is not a valid folder name, or is a URL that cannot be used."""
-    place = locate_checkpoints(scenario, Path(), "")
-    if isinstance(place, CheckpointURL):
-        place.check_access()
+    location = locate_checkpoints(scenario, Path(), "")
+    if isinstance(location, CheckpointURL):
+        location.check_access()

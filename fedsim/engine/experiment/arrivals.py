@@ -1,4 +1,4 @@
-"""Build the schedule of a run with a buffered server, and reject an impossible one before training."""
+"""Build the schedule on which client updates arrive at an asynchronous (buffered) server, and check it."""
 
 from __future__ import annotations
 
@@ -24,28 +24,31 @@ CHECKED_UPDATES = 20_000
 def build_arrival_schedule(
     server: BufferedServer, environment: Environment, world: World, faults: Faults | None
 ) -> ArrivalSchedule:
-    """Return the schedule: from `server.file`, from `server.arrivals`, or simulated.
+    """Return the schedule on which client updates arrive at an asynchronous server.
 
-    `environment` supplies the availability, the devices, the local steps and the message sizes.
+    The schedule is read from `server.file`, taken from `server.arrivals`, or simulated. `environment` supplies the
+    clients' availability, their devices, their numbers of local steps and the message sizes.
 
     Raises
     ------
-    ScenarioError : the section does not fit the number of clients.
+    ScenarioError : the scenario's `server` section does not fit the number of clients.
     """
     if problems := [f"server.{key}: {message}" for key, message in server.problems_in(world)]:
         raise ScenarioError("\n".join(problems))
     if server.file is not None:
         return read_arrivals(place_of(server.file, world.folder), world.num_clients).drop_stale(server.max_staleness)
     assert environment.clock is not None, "a buffered server always has a clock"
-    steady, everyone = replace(environment.clock, jitter=0.0), np.arange(world.num_clients)
-    durations = steady.compute_completion_seconds(1, everyone, environment.steps, *environment.count_message_bytes(1))
+    mean_clock, all_clients = replace(environment.clock, jitter=0.0), np.arange(world.num_clients)
+    durations = mean_clock.compute_completion_seconds(
+        1, all_clients, environment.steps, *environment.count_message_bytes(1)
+    )
     if server.arrivals is not None:
         return build_listed_schedule(server.arrivals, durations).drop_stale(server.max_staleness)
     return SimulatedSchedule(server, environment.process, environment.clock, durations, faults)
 
 
 def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
-    """Raise ScenarioError if a schedule has fewer than `rounds` steps, or if its buffer cannot fill."""
+    """Raise ScenarioError if the arriving updates cannot fill an asynchronous server's buffer `rounds` times."""
     if isinstance(schedule, SimulatedSchedule):
         probabilities = schedule.process.probabilities
         if probabilities is not None and not probabilities.any():
@@ -56,7 +59,10 @@ def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
 
 
 def repeats_process(server: BufferedServer, process: Process) -> bool:
-    """Return whether `server.arrivals` lists the cohorts of a participation process without any delay."""
+    """Return whether the listed `server.arrivals` amount to synchronous training.
+
+    They do if each server step receives exactly the clients that `process` samples for that round, without staleness.
+    """
     return server.arrivals is not None and all(
         sorted(pairs) == [(client, version) for client in process.cohort(version + 1).tolist()]
         for version, pairs in enumerate(server.arrivals)

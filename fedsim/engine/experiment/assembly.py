@@ -1,4 +1,4 @@
-"""Build an `Experiment` from a validated scenario, and reject what turns out not to fit the data."""
+"""Build an `Experiment` from a validated scenario, and reject settings that do not fit the loaded data."""
 
 from __future__ import annotations
 
@@ -45,15 +45,21 @@ from fedsim.task import Loss, usual_loss
 
 
 def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
-    """Return the clients' objective weights a_i (N,), which sum to 1.
+    """Return the weight of each client in the training objective.
 
     Parameters
     ----------
-    weights : "uniform" for 1/N; otherwise the weights are proportional to the numbers of examples.
+    weights : "uniform" gives each of the N clients 1/N. "examples" gives it its share of all training examples.
     num_examples : (N,) the number of training examples of each client.
 
-    >>> objective_weights("uniform", np.array([1, 3]))
-    array([0.5, 0.5])
+    Returns
+    -------
+    The weights (N,), which sum to 1.
+
+    Examples
+    --------
+    >>> objective_weights("examples", np.array([1, 3]))
+    array([0.25, 0.75])
     """
     if weights == "uniform":
         return np.full(len(num_examples), 1.0 / len(num_examples))
@@ -64,9 +70,9 @@ def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.in
 def build(
     scenario: Scenario, data: ClientData | None = None, inputs: Sequence[HashedInput] | None = None
 ) -> Experiment:
-    """Load the data and assemble the components of a run. Nothing is trained, and no host is started.
+    """Load a scenario's data and build the components of its run. Nothing is trained, and no worker is started.
 
-    Only the driver reads files. The hosts train on the data that is loaded here.
+    Only this process reads the data files. The workers train on the data that is loaded here.
 
     Parameters
     ----------
@@ -76,19 +82,27 @@ def build(
 
     Returns
     -------
-    The experiment.
+    Experiment : the data, the participation process, and access to the trainer, the evaluator and the strategy.
 
     Raises
     ------
     ScenarioError : the data is missing, the components are incompatible, or an input file has changed.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> data = {"dataset": "quadratic", "centers": [[0.0], [2.0]]}
+    >>> scenario = from_dict({"name": "demo", "rounds": 1, "data": data, "model": {"name": "point", "init": [0.0]}})
+    >>> build(scenario).population.weights
+    array([0.5, 0.5])
     """
     try:
         reject_edited_plugins(scenario)
-        held = read_inputs(scenario, inputs or ())
+        hashed_inputs = read_inputs(scenario, inputs or ())
         if inputs is not None:
-            require_unchanged(inputs, held, "since this run was planned")
-        experiment = _build(scenario, data, held)
-        require_unchanged(held)  # Check again, because a file may have changed while it was read.
+            require_unchanged(inputs, hashed_inputs, "since this run was planned")
+        experiment = _build(scenario, data, hashed_inputs)
+        require_unchanged(hashed_inputs)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
         raise placed(scenario, error) from error
@@ -118,15 +132,15 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
         require_binary_targets(data)
     if scenario.model.tokens and data.x.dtype != np.int64:
         raise ScenarioError(
-            f"model.name: {scenario.model.name} takes token ids (int64), and the features of {scenario.data.dataset} "
-            "are floats"
+            f"model.name: {scenario.model.name} takes token ids (int64), but the features of {scenario.data.dataset} "
+            "are floats; choose another model, or a text dataset"
         )
     if scenario.model.tokens:
         _check_vocabulary(scenario.model, data, loss)
-    looks_at_channels = scenario.model.convolves or scenario.client.augment or getattr(scenario.data, "normalise", None)
+    uses_channels = scenario.model.convolves or scenario.client.augment or getattr(scenario.data, "normalise", None)
     # The data of a stored run was already accepted when the run began.
-    unsaid = getattr(scenario.data, "layout", "given") is None and not is_accepted()
-    if looks_at_channels and unsaid and channels_last(data.input_shape):
+    is_layout_unset = getattr(scenario.data, "layout", "given") is None and not is_accepted()
+    if uses_channels and is_layout_unset and channels_last(data.input_shape):
         text = (
             f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
         )
@@ -141,25 +155,26 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
 def _check_vocabulary(model: Model, data: Partitioned, loss: Loss | None) -> None:
     """Reject tokens outside the model's vocabulary. Of lazy data, only the first examples are checked."""
     targets = Targets.of(data)
-    known = getattr(model, "vocabulary", None) or (loss or usual_loss(targets)).outputs(targets)
+    vocabulary_size = getattr(model, "vocabulary", None) or (loss or usual_loss(targets)).outputs(targets)
     parts = [data.x] if data.test is None else [data.x, data.test.x]
     parts = [x[:256] for x in parts] if isinstance(data, LazyData) else parts
-    least, most = min(int(x.min(initial=0)) for x in parts), max(int(x.max(initial=0)) for x in parts)
-    if least < 0:
-        raise ScenarioError(f"model.name: {model.name} needs token ids of at least 0, but the data contains {least}")
-    if most >= known:
-        text = f"the data has token ids up to {most}, but the vocabulary size is {known}; set it to {most + 1}"
-        raise ScenarioError(f"model.vocabulary: {text}")
+    min_id, max_id = min(int(x.min(initial=0)) for x in parts), max(int(x.max(initial=0)) for x in parts)
+    if min_id < 0:
+        raise ScenarioError(f"model.name: {model.name} needs token ids of at least 0, but the data contains {min_id}")
+    if max_id >= vocabulary_size:
+        text = f"the data has token ids up to {max_id}, but the vocabulary size is {vocabulary_size}"
+        raise ScenarioError(f"model.vocabulary: {text}; set it to {max_id + 1}")
 
 
-def _in_main_thread() -> bool:
+def in_main_thread() -> bool:
+    """Return whether the caller runs in the main thread, the only thread that a timeout can interrupt."""
     return threading.current_thread() is threading.main_thread()
 
 
 def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
-    if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not _in_main_thread():
+    if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not in_main_thread():
         raise ScenarioError(
-            "client.timeout_s: only the main thread can be interrupted; call fedsim from it, or remove this key"
+            "client.timeout_s: a timeout works only in the main thread; call fedsim from there, or remove this key"
         )
     if data is None:
         data = scenario.load_data()
@@ -173,49 +188,52 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
     process, clock = build_environment(scenario.participation, devices, world)
     strategy = scenario.strategy
     if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:
-        text = f"a stock Flower strategy needs one client per node: write nodes: {data.num_clients}, got {nodes}"
+        text = f"a built-in Flower strategy needs one client per node; write nodes: {data.num_clients}, got {nodes}"
         raise ScenarioError(f"engine.nodes: {text}")
     # If the clients' speeds decide who takes part, the participation probabilities are unknown.
-    by_speed = (clock is not None and clock.can_drop_clients) or (
+    depends_on_speed = (clock is not None and clock.can_drop_clients) or (
         server is not None and not repeats_process(server, process)
     )
-    known = None if by_speed else process.probabilities
-    if known is not None and scenario.faults is not None:
-        known = known * scenario.faults.replying  # p_i is the probability that a client replies.
+    probabilities = None if depends_on_speed else process.probabilities
+    if probabilities is not None and scenario.faults is not None:
+        probabilities = probabilities * scenario.faults.replying  # p_i is the probability that a client replies.
     weights = objective_weights(strategy.weights, data.num_examples)
     if scenario.evaluate.held_out is not None:
         held_out = draw_held_out(scenario.evaluate.held_out, data.num_clients, scenario.seed)
         process = WithoutHeldOut(process, held_out)
         weights = np.where(held_out, 0.0, weights / weights[~held_out].sum())
-    is_bernoulli = is_independent_bernoulli(scenario.participation) and not by_speed
+    is_bernoulli = is_independent_bernoulli(scenario.participation) and not depends_on_speed
     # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else local_steps(scenario.client, data)
-    population = Population(data.num_examples, weights, known, steps, scenario.seed, is_bernoulli, scenario.client)
-    divides = (strategy.rule or strategy).needs_probabilities()
-    if divides and population.probabilities is None:
+    population = Population(
+        data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, scenario.client
+    )
+    needs_probabilities = (strategy.rule or strategy).needs_probabilities()
+    if needs_probabilities and population.probabilities is None:
         raise ScenarioError(
             "strategy.probabilities: 'known' needs the participation probabilities p_i, but they are unknown here; "
             "give a list of probabilities or 'estimated'"
         )
-    if divides and population.probabilities is not None and not population.probabilities.all():
-        never = np.flatnonzero(population.probabilities == 0)
+    if needs_probabilities and population.probabilities is not None and not population.probabilities.all():
+        never_available = np.flatnonzero(population.probabilities == 0)
         raise ScenarioError(
-            f"participation: client {never[0]} has p_i = 0 ({len(never)} such clients in all), but the strategy "
-            "divides by p_i; give every client a positive probability"
+            f"participation: client {never_available[0]} has p_i = 0 ({len(never_available)} such clients in all), "
+            "but the strategy divides by p_i; give every client a positive probability"
         )
     if scenario.probe is not None and server is None:
         if clock is not None and clock.can_drop_clients:
             raise ScenarioError(
-                "probe: cannot be used with `devices.deadline_s` or `invite`, which change the cohort's distribution"
+                "probe: cannot be used with `devices.deadline_s` or `invite`, because the participants then depend on "
+                "the clients' speeds; remove `probe` or these keys"
             )
         make_cohort_sampler(scenario.participation, world, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
         strategy.graph(world, 1)  # Read the graph's file now, while `build` checks for changes.
     experiment = Experiment(scenario, data, process, population, clock, inputs)
     if scenario.stop is not None and scenario.stop.metric is not None:
-        why = explain_missing_metric(experiment, scenario.stop.metric)
-        if why is not None:
-            raise ScenarioError(f"stop.metric: {why}")
+        reason = explain_missing_metric(experiment, scenario.stop.metric)
+        if reason is not None:
+            raise ScenarioError(f"stop.metric: {reason}")
     if experiment.task is not None:
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
@@ -233,7 +251,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
 
 
 def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
-    """Reject private LoRA factors if the method changes the base weights, and a codec that does not fit one factor."""
+    """Raise ScenarioError if the LoRA method conflicts with the private parameters or with the compression method."""
     if adapters.lora.moves_base and len(adapters.layers) < len(adapters.base_shapes):
         raise ScenarioError(
             f"model.lora.method: {adapters.lora.method} needs both factors of every layer on the server, but some are "
@@ -246,7 +264,7 @@ def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
 
 
 def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
-    """Reject a probe if the rule's update cannot be computed from the clients' updates or their random projections."""
+    """Raise ScenarioError if the bias/variance probe cannot measure the updates of this aggregation rule."""
     text = find_probe_obstacle(rule, population)
     if text is not None:
         raise ScenarioError(f"probe: {text}")

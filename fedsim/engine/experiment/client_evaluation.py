@@ -1,4 +1,4 @@
-"""The evaluation of a run's models, on the test set and per client, and the names of the resulting metrics."""
+"""Evaluate the server's models on the test set and on each client's data, and turn the scores into metrics."""
 
 from __future__ import annotations
 
@@ -35,7 +35,14 @@ Models = Sequence[tuple[Parameters, Ids | None]]
 
 @dataclass(frozen=True)
 class NodeScores:
-    """The scores that the nodes report for the clients selected for evaluation, from `Node.evaluate_clients`."""
+    """The scores of the clients' personal models, which only the workers that hold these models can compute.
+
+    Attributes
+    ----------
+    has_state : (M,) whether each of the M evaluated clients has stored personal state.
+    personal : (M,) the score of each client's personal model.
+    last_seen : (M,) the score of the model that each client trained when it last took part.
+    """
 
     has_state: Mask
     personal: Vector
@@ -44,18 +51,18 @@ class NodeScores:
 
 @dataclass(frozen=True)
 class ClientEvaluation:
-    """Computes the metrics of per-client evaluation.
+    """Evaluates models on each client's own data, and summarizes the scores as metrics such as the mean and quantiles.
 
     Attributes
     ----------
-    clients : evaluates the global model for each of the M evaluated clients.
+    evaluator : computes the score of each of the M evaluated clients.
     probabilities : (M,) their participation probabilities. None if these are unknown or all equal, or if there are
         fewer than ten clients.
-    description : goes into the run's summary.
-    held_out : (M,) the clients that never train.
-    has_own_models : whether the clients' models differ from the global one before any fine-tuning. The nodes then
-        evaluate the personal models.
-    last_seen : whether the nodes evaluate the models that the clients last trained.
+    description : the metric and the data that are used, for the run's summary.
+    is_held_out : (M,) whether a client is held out, so that it never trains.
+    has_personal_models : whether the clients' models differ from the global one before any fine-tuning. The workers
+        then evaluate the personal models.
+    evaluates_last_trained : whether the workers also evaluate the model that each client trained most recently.
     """
 
     clients: ClientEvaluator
@@ -93,54 +100,54 @@ class ClientEvaluation:
         counted = {"client": trains, "personal": seen if self.clients.personal is None else trains, "last_seen": seen}
         absence = np.where(last > 0, round - last, np.nan)
         scores = ClientScores(metric.name, ids, values, counted, absence, self.probabilities)
-        found = self._summarize(scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.held_out})
+        metrics = self._summarize(scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.held_out})
         for number, (_, members) in enumerate(models):
-            if members is not None and len(theirs := values["client"][np.isin(ids, members) & trains]):
-                found[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(theirs))
-        return found, scores
+            if members is not None and len(group_scores := values["client"][np.isin(ids, members) & trains]):
+                metrics[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(group_scores))
+        return metrics, scores
 
     def _summarize(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
-        """Return the statistics of the scores by name. A statistic over no clients is left out."""
-        found, trains = dict[str, float](), ~self.held_out
+        """Return statistics of the per-client scores by metric name. Statistics of empty client groups are left out."""
+        metrics, trains = dict[str, float](), ~self.held_out
         for kind, values in scores.values.items():
-            stem, counted = f"{kind}_{scores.metric}", scores.get_counted(kind)
-            found |= summarize_distribution(stem, counted, self.clients.metric.better)
+            prefix, counted = f"{kind}_{scores.metric}", scores.get_counted(kind)
+            metrics |= summarize_distribution(prefix, counted, self.clients.metric.better)
             if self.probabilities is not None:
-                found |= average_by_participation_decile(stem, counted[trains], self.probabilities[trains])
+                metrics |= average_by_participation_decile(prefix, counted[trains], self.probabilities[trains])
             for key in GROUPS_OF_KIND[kind]:
-                if len(theirs := values[groups[key] & ~np.isnan(values)]):
-                    found[f"{stem}_{key}"] = float(theirs.mean())
+                if len(group_scores := values[groups[key] & ~np.isnan(values)]):
+                    metrics[f"{prefix}_{key}"] = float(group_scores.mean())
             for lengths, mean in group_by_absence(counted, scores.absence).items() if kind != "client" else ():
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
-                found[f"{stem}_absent.{tag}"] = mean
-        return found | {f"num_{key}": float(groups[key].sum()) for key in self._counted_groups}
+                metrics[f"{prefix}_absent.{tag}"] = mean
+        return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._reported_client_groups}
 
-    def _compute_per_client(self, models: Models, ask: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
+    def _compute_per_client(self, models: Models, evaluate: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
         """Return one value per evaluated client, computed with the model that this client uses."""
-        found = np.zeros(len(self.clients.clients))
+        scores = np.zeros(len(self.clients.clients))
         for params, members in models:
             if members is None:
-                return ask(self.clients, params)
-            here = np.isin(self.clients.clients, members)
-            if here.any():
-                found[here] = ask(replace(self.clients, clients=self.clients.clients[here]), params)
-        return found
+                return evaluate(self.clients, params)
+            uses_model = np.isin(self.clients.clients, members)
+            if uses_model.any():
+                scores[uses_model] = evaluate(replace(self.clients, clients=self.clients.clients[uses_model]), params)
+        return scores
 
     @property
-    def _kinds(self) -> tuple[str, ...]:
+    def _score_kinds(self) -> tuple[str, ...]:
         personal = self.has_own_models or self.clients.personal is not None
         return ("client", *["personal"] * personal, *["last_seen"] * self.last_seen)
 
     @property
-    def _counted_groups(self) -> tuple[str, ...]:
-        return (*["never_seen"] * (len(self._kinds) > 1), *["held_out"] * bool(self.held_out.any()))
+    def _reported_client_groups(self) -> tuple[str, ...]:
+        return (*["never_seen"] * (len(self._score_kinds) > 1), *["held_out"] * bool(self.held_out.any()))
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the metrics, except for those with a suffix (`name.TAG`)."""
+        """The names of the per-client evaluation metrics, except those with a variable suffix (`name.TAG`)."""
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
-        names = [f"num_{key}" for key in self._counted_groups]
-        for kind in self._kinds:
+        names = [f"num_{key}" for key in self._reported_client_groups]
+        for kind in self._score_kinds:
             groups = (key for key in GROUPS_OF_KIND[kind] if key != "held_out" or self.held_out.any())
             names += [f"{kind}_{self.clients.metric.name}_{key}" for key in (*SPREAD, *deciles, *groups)]
         return tuple(names)
@@ -152,24 +159,30 @@ def evaluate_models(
     models: Models,
     run: Runner | None = None,
 ) -> dict[str, float]:
-    """Evaluate the server's models on the test set. `run` evaluates its chunks; by default the driver does.
+    """Evaluate the server's models on the test set, and return the metrics by name.
 
-    With several models, each is reported separately (`cluster_loss.0`), and `test_loss` is the mean over clients.
+    With several models, each is reported separately (`cluster_loss.0`), and `test_loss` is the mean over clients. `run`
+    distributes the evaluation to the workers. By default, this process evaluates.
     """
     if models[0][1] is None:
-        found = rename_to_metrics(evaluator.evaluate(models[0][0], run))
+        metrics = rename_to_metrics(evaluator.evaluate(models[0][0], run))
     else:
-        found, whole = {}, dict[str, float]()
+        metrics, weighted_mean = {}, dict[str, float]()
         for number, (params, members) in enumerate(models):
             if members is None or not population.weights[members].any():
                 continue
-            part = np.zeros(population.num_clients)
-            part[members] = population.part(members).weights
-            share, each = float(population.weights[members].sum()), evaluator.for_cluster(part).evaluate(params, run)
-            whole = {name: whole.get(name, 0.0) + share * value for name, value in each.items()}
-            found |= {f"cluster_{name}.{number}": value for name, value in each.items()}
-        found |= rename_to_metrics(whole)
-    return found
+            cluster_weights = np.zeros(population.num_clients)
+            cluster_weights[members] = population.part(members).weights
+            share, cluster_metrics = (
+                float(population.weights[members].sum()),
+                evaluator.for_cluster(cluster_weights).evaluate(params, run),
+            )
+            weighted_mean = {
+                name: weighted_mean.get(name, 0.0) + share * value for name, value in cluster_metrics.items()
+            }
+            metrics |= {f"cluster_{name}.{number}": value for name, value in cluster_metrics.items()}
+        metrics |= rename_to_metrics(weighted_mean)
+    return metrics
 
 
 def create_client_evaluation(
@@ -180,34 +193,34 @@ def create_client_evaluation(
     evaluator: Evaluator,
     segments: Segments,
 ) -> ClientEvaluation | None:
-    """Return the per-client evaluation of a scenario, or None if it has none.
+    """Set up the per-client evaluation that `evaluate.clients` requests. Return None if the key is not set.
 
     Raises
     ------
     ScenarioError : there are fewer clients than requested, or the task has no metric.
     """
-    wanted = scenario.evaluate.clients
-    if wanted is None or task is None:
+    requested = scenario.evaluate.clients
+    if requested is None or task is None:
         return None
     if not task.metrics:
-        raise ScenarioError("evaluate.clients: per-client evaluation uses the first of task.metrics, which is empty")
-    if isinstance(wanted, int) and wanted > data.num_clients:
-        raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; use `all`")
-    own, epochs = select_client_test_data(data), scenario.personal_epochs
-    counts = data.num_examples if own is None else own.num_examples
-    chosen = sample_evaluation_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
-    likely = None if population.probabilities is None else population.probabilities[chosen]
+        raise ScenarioError("evaluate.clients: needs a metric, but task.metrics is empty; add one, such as accuracy")
+    if isinstance(requested, int) and requested > data.num_clients:
+        raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {requested}; use `all`")
+    test_data, epochs = select_client_test_data(data), scenario.personal_epochs
+    counts = data.num_examples if test_data is None else test_data.num_examples
+    chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
+    probabilities = None if population.probabilities is None else population.probabilities[chosen]
     held_out = draw_held_out(scenario.evaluate.held_out, data.num_clients, scenario.seed)[chosen]
-    if likely is not None and ((~held_out).sum() < DECILES or not np.ptp(likely[~held_out])):
-        likely = None
+    if probabilities is not None and ((~held_out).sum() < DECILES or not np.ptp(probabilities[~held_out])):
+        probabilities = None
     personal = build_fine_tuning_config(scenario.client, epochs) if epochs else None
     clients = ClientEvaluator(evaluator, task.metrics[0], chosen, personal)
-    on = "the training examples of each client" if own is None else "the own test part of each client"
-    description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}
+    evaluated_on = "the training examples of each client" if test_data is None else "the own test part of each client"
+    description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": evaluated_on}
     if segments.private_names:
         description["global_model"] = "incomplete"
     buffers = segments.shared.buffers
-    keeps = (buffers.local and buffers.writable > 0) or scenario.client.work.personalizes
-    has_own_models = scenario.personalization is not None or keeps
+    has_personal_state = (buffers.local and buffers.writable > 0) or scenario.client.work.personalizes
+    has_own_models = scenario.personalization is not None or has_personal_state
     description |= {"personal_models": True} if has_own_models else {}
-    return ClientEvaluation(clients, likely, description, held_out, has_own_models, scenario.evaluate.last_seen)
+    return ClientEvaluation(clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen)

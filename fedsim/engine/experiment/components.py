@@ -1,10 +1,11 @@
-"""The components of a run (strategy, trainer, evaluator, host plan), each built when it is first needed."""
+"""`Experiment`: the components of a run, such as its strategy, trainer and evaluator, each built on first use."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -71,17 +72,27 @@ Recorded = Mapping[tuple[int, int], Any]
 
 @dataclass(frozen=True)
 class Experiment:
-    """The components of a run, independent of the back end. Create one with `build`.
+    """The components of a simulation run: its data, client availability, trainer, evaluator and strategy.
+
+    Create an experiment with `build_experiment`. It does not depend on the back end on which the clients train.
 
     Attributes
     ----------
     scenario : the validated scenario.
     data : the clients' data.
-    process : the participation process.
+    process : the participation process, which samples the clients of each round.
     population : the clients' sizes, objective weights and participation probabilities.
-    clock : the simulated devices' clock, or None if the scenario has no `devices`.
+    clock : simulates how long the clients' devices take. None if the scenario has no `devices`.
     inputs : the input files with their hashes.
-    recorded : the scalars that the clients sent in an earlier run, if this run replays it.
+    recorded : the scalars that the clients sent in an earlier run, if this run replays that run.
+
+    Examples
+    --------
+    ::
+
+        experiment = build_experiment(load("scenarios/quickstart.yaml"))
+        experiment.process.cohort(1)  # The ids of the clients that take part in round 1.
+        experiment.trainer.layout.size  # The number of trainable parameters.
     """
 
     scenario: Scenario
@@ -94,28 +105,37 @@ class Experiment:
 
     @property
     def rule(self) -> Rule:
-        """The aggregation rule that updates a server model."""
+        """The aggregation rule, which turns the clients' updates into an update of the global model."""
         rule: Rule = self.scenario.strategy.rule
         return rule
 
     def told(self) -> tuple[RuleState, Diagnostics]:
-        """Return the rule's initial state for a model of size 0, and its diagnostics for an empty round."""
+        """Return the aggregation rule's initial state and diagnostics, to find out before training what it reports.
+
+        The state is that of a model with no parameters, and the diagnostics are those of a round without participants.
+        """
         strategy, rule = self.scenario.strategy, self.scenario.strategy.rule
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def facts(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return the run's properties that decide which metrics it reports, and the names of its additional metrics."""
+        """Return what decides which metrics a run reports.
+
+        Returns
+        -------
+        The features that the run uses, such as "privacy" or "lora", and the names of the metrics that its strategy, its
+        task and its per-client evaluation add.
+        """
         scenario, (state, diagnostics) = self.scenario, self.told()
         mean = (scenario.strategy.rule or scenario.strategy).memory_mean(state)
-        held: dict[Fact, bool] = {
+        conditions: dict[Fact, bool] = {
             "server": self.peer_plan is None,
             "peers": self.peer_plan is not None,
             "labels": self.task is not None and "accuracy" in self.task.names,
             "optimum": isinstance(self.data, QuadraticData),
             "memories": scenario.strategy.remembers,
             "audit": scenario.memory.audit is not None and mean is not None,
-            "controls": scenario.memory.audit is not None and self._controlled,
+            "controls": scenario.memory.audit is not None and self._has_control_variates,
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
             "buffered": scenario.buffered is not None,
@@ -125,9 +145,13 @@ class Experiment:
             "privacy": getattr(scenario.strategy, "dp_delta", None) is not None,
             "checkpoints": scenario.checkpoint is not None,
         }
-        measured = () if self.task is None else (f"test_{name}" for name in self.task.names)
+        test_metrics = () if self.task is None else (f"test_{name}" for name in self.task.names)
         per_client = () if self.judge is None else self.judge.names
-        return frozenset(fact for fact, holds in held.items() if holds), (*diagnostics.values, *measured, *per_client)
+        return frozenset(fact for fact, holds in conditions.items() if holds), (
+            *diagnostics.values,
+            *test_metrics,
+            *per_client,
+        )
 
     @cached_property
     def task(self) -> LearningTask | None:
@@ -138,20 +162,20 @@ class Experiment:
 
     @property
     def remembers(self) -> bool:
-        """Whether clients store their last update, which the strategy, EF21 or the variance probe may need."""
+        """Whether each client stores its last update, because the strategy, EF21 or the variance probe needs it."""
         scenario = self.scenario
-        coded = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
-        return scenario.strategy.remembers or scenario.probe is not None or coded
+        uses_ef21 = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
+        return scenario.strategy.remembers or scenario.probe is not None or uses_ef21
 
     @cached_property
     def halves(self) -> tuple[ClientHalf, ...]:
-        """The client-side hooks of the aggregation rule and of its drift correction."""
+        """The code that the aggregation rule and its drift correction run on the clients during local training."""
         rule = self.scenario.strategy.rule
         parts = () if rule is None else (rule, rule.corrected_by())
         return tuple(part for part in parts if part is not None and not part.idle)
 
     @property
-    def _controlled(self) -> bool:
+    def _has_control_variates(self) -> bool:
         """Whether the drift correction keeps running means of the clients' stored vectors, as SCAFFOLD does."""
         rule = self.scenario.strategy.rule
         correction = None if rule is None else rule.corrected_by()
@@ -161,47 +185,49 @@ class Experiment:
 
     @property
     def memories(self) -> tuple[str, ...]:
-        """The names of the vectors that each client stores."""
-        kept = (*((DELTA,) if self.remembers else ()), *(name for half in self.halves for name in half.memories))
-        return kept if self.uplink is None else (*kept, *self.uplink.memories)
+        """The names of the model-sized vectors that each client stores between rounds, such as its last update."""
+        names = (*((DELTA,) if self.remembers else ()), *(name for hooks in self.halves for name in hooks.memories))
+        return names if self.uplink is None else (*names, *self.uplink.memories)
 
     @cached_property
     def uplink(self) -> UplinkPlan | None:
-        """The compression of the clients' uploads; None if they are sent uncompressed."""
+        """The settings for compressing the clients' updates, or None if the updates are sent uncompressed."""
         if self.scenario.personal is not None and not self.trainer.layout.size:  # All parameters are private.
             return None
         return compression.build_uplink_plan(self.scenario, self.data, self.population)
 
     @property
     def state_size(self) -> int:
-        """The number of float32 values that a client stores for its personal state and its last model."""
+        """The number of float32 values that a client stores for personalization and for its last trained model."""
         return self.trainer.state_size + (self.trainer.layout.total if self.scenario.evaluate.last_seen else 0)
 
     @property
     def keeps(self) -> bool:
-        """Whether clients have state on their host, which is lost if the host fails."""
-        held = self.trainer.layout.buffers
-        kept = self.memories or self.state_size or self.trainer.carries or self.foreign is not None
-        kept = kept or self.scenario.buffered is not None  # Hosts keep the updates that they have trained ahead.
-        return bool(kept) or (held.local and held.writable > 0)
+        """Whether clients keep state between rounds on their worker, so that a worker failure loses this state."""
+        buffers = self.trainer.layout.buffers
+        has_state = self.memories or self.state_size or self.trainer.carries or self.foreign is not None
+        has_state = (
+            has_state or self.scenario.buffered is not None
+        )  # Hosts keep the updates that they have trained ahead.
+        return bool(has_state) or (buffers.local and buffers.writable > 0)
 
     @property
     def separable(self) -> bool:
-        """Whether each client's contribution is independent of its node, so that any host can compute it."""
+        """Whether any worker can train any client with the same result, so that idle workers can take over clients."""
         return self.trainer.group == 1 and not self.keeps and self.uplink is None
 
     @property
     def rescales(self) -> bool:
-        """Whether stored updates are rescaled from the learning rate that produced them to the current one."""
+        """Whether the clients' stored updates are rescaled when the learning rate changes between rounds."""
         return self.remembers and self.scenario.rescales
 
     @property
     def world(self) -> World:
-        """The information about the run that a participation process may use."""
+        """The facts from which client availability is generated, such as the seed and the number of clients."""
         return build_world(self.scenario, self.data, self.inputs)
 
     def prober(self) -> Prober | None:
-        """Return the variance probe, when the scenario asks for one."""
+        """Create the probe that measures the bias and variance of the server's update. Return None without `probe:`."""
         if self.scenario.probe is None:
             return None
         arrivals = None if self.scenario.buffered is None else self.arrivals
@@ -215,12 +241,12 @@ class Experiment:
 
     @property
     def num_nodes(self) -> int:
-        """The number of Flower nodes. It depends only on the scenario, and is at most the number of clients."""
+        """The number of nodes (fixed groups of clients). It depends only on the scenario, not on the hardware."""
         return self.scenario.nodes_for(self.population.num_clients)
 
     @cached_property
     def trainer(self) -> Trainer:
-        """The driver's trainer. It supplies the parameter layout, the initial parameters and cost estimates."""
+        """The main process's trainer, which supplies the parameter layout, the initial model and cost estimates."""
         numerics.pin_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
@@ -230,7 +256,7 @@ class Experiment:
 
     @cached_property
     def foreign(self) -> CustomWorkFactory | None:
-        """Custom local training (a user's class or a Flower app); None if clients use the built-in training."""
+        """The user's own local training code (a class or a Flower app), or None for the built-in training."""
         scenario, client = self.scenario, self.scenario.client
         if client.app is not None:
             from fedsim.backends.flower.app_work import AppWork
@@ -263,7 +289,7 @@ class Experiment:
         return create_client_evaluation(self.scenario, *parts)
 
     def environment(self) -> Environment:
-        """Create the environment, which decides in each round which clients are available and which reply in time."""
+        """Create the simulation of which clients are available in each round, and which of them reply in time."""
         environment, server = self._create_round_environment(), self.scenario.buffered
         if server is None:
             return environment
@@ -272,7 +298,7 @@ class Experiment:
 
     @cached_property
     def arrivals(self) -> ArrivalSchedule:
-        """The schedule of the run's buffered server."""
+        """The schedule on which client updates arrive at the asynchronous (buffered) server."""
         assert self.scenario.buffered is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_round_environment()
         # The strategy's vectors count as message bytes.
@@ -283,13 +309,13 @@ class Experiment:
         work, method = self.scenario.client, self.scenario.personal
         steps = local_steps(work, self.data) if method is None else method.count_gradients(work, self.data.num_examples)
         layout = self.trainer.layout
-        up = compression.count_upload_bytes(self.scenario, layout.size, layout.nbytes)
+        upload_bytes = compression.count_upload_bytes(self.scenario, layout.size, layout.nbytes)
         faults = self.scenario.faults
         silent = None if faults is None else partial(faults.silent, self.scenario.seed)
-        return Environment(self.process, self.clock, steps, layout.nbytes, up, silent)
+        return Environment(self.process, self.clock, steps, layout.nbytes, upload_bytes, silent)
 
     def strategy(self, environment: Environment) -> Coordinator:
-        """Create the Flower strategy of a run with a server: for one rule, for clusters, or for a Flower built-in."""
+        """Create the server's Flower strategy: an aggregation rule, clustered FL, or one of Flower's own."""
         strategy = self._create_strategy(environment)
         environment.beside = strategy.extra_bytes
         return strategy
@@ -299,7 +325,7 @@ class Experiment:
         config, nodes, participation = scenario.strategy, self.num_nodes, environment.get_participants
         if isinstance(config, Stock):
             return StockStrategy(config, trainer.layout, participation, scenario.seed, self.adapters)
-        adapter = partial(
+        create_strategy = partial(
             RuleStrategy,
             num_nodes=nodes,
             coarse=bool(self.memories) and scenario.memory.dtype != "float32",
@@ -317,21 +343,23 @@ class Experiment:
                 population,
                 participation,
                 nodes,
-                make=adapter,
+                make=create_strategy,
                 first=trainer.create_initial_model,
                 sketch=sketch,
             )
         if isinstance(environment, BufferedEnvironment):
-            return BufferedStrategy(self.rule, population, participation, cursor=environment.cursor, **adapter.keywords)
-        return adapter(self.rule, population, participation)
+            return BufferedStrategy(
+                self.rule, population, participation, cursor=environment.cursor, **create_strategy.keywords
+            )
+        return create_strategy(self.rule, population, participation)
 
     def peers(self, environment: Environment) -> GossipStrategy:
-        """Create the Flower strategy of a gossip run."""
+        """Create the Flower strategy that coordinates decentralized (gossip) training."""
         return GossipStrategy(self.scenario.strategy, self.world, environment.get_participants, self.num_nodes)
 
     @cached_property
     def peer_plan(self) -> PeerPlan | None:
-        """The settings that the nodes need for gossip; None if the run has a server model."""
+        """The settings that the workers need for decentralized (gossip) training, or None if the run has a server."""
         rule = self.scenario.strategy
         if not isinstance(rule, Gossip):
             return None
@@ -347,14 +375,20 @@ class Experiment:
 
     @cached_property
     def device(self) -> str:
-        """The device, `cpu` or `cuda`, of hosts on this machine. On a cluster, `NodeGrid.device` resolves `auto`."""
+        """The device on which workers on this machine train: `cpu` or `cuda`. For a cluster, see `NodeGrid.device`."""
         device = requested_device(self.scenario.engine)
         if device == "auto":
             return "cuda" if gpu.list_visible_gpus() else "cpu"
         return device
 
-    def host_plan(self, device: str | None = None, memory_folder: Any = None) -> HostPlan:
-        """Return the plan for the hosts; `device` defaults to `self.device`."""
+    def host_plan(self, device: str | None = None, memory_folder: Path | None = None) -> HostPlan:
+        """Return the settings that a worker (host) needs to train its clients.
+
+        Parameters
+        ----------
+        device : `cpu` or `cuda`. The default is the experiment's `device`.
+        memory_folder : the folder for the clients' stored vectors. By default they stay in RAM.
+        """
         faults, server = self.scenario.faults, self.scenario.buffered
         if faults is not None and server is not None and server.arrivals is None:
             faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
@@ -380,22 +414,22 @@ class Experiment:
         )
 
     def node_costs(self) -> dict[int, float]:
-        """Estimate each node's work per round, as the expected number of examples that its clients process."""
+        """Estimate the work per round of each node (group of clients), as the expected number of examples processed."""
         clients = np.arange(self.population.num_clients, dtype=np.int64)
         expected = self.process.probabilities
         costs = self.trainer.predict_cost(clients) * (1.0 if expected is None else expected)
-        # client i lives on node i mod n
+        # Client i is on node i mod num_nodes.
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
 
     def cost(self, node: int, asked: Task | RecordDict) -> float:
-        """Estimate the work of one task or message, as the number of examples that its clients process."""
+        """Estimate the work of a node's training request, as the number of examples that its clients process."""
         # In a message of a built-in Flower strategy, client i is node i.
         clients = records.clients(asked) if records.is_task(asked) else np.array([node])
         return float(self.trainer.predict_cost(clients).sum())
 
 
 def build_world(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> World:
-    """Return the information about a run that a participation process may use."""
-    # Worlds are cache keys, so they must differ if the input files differ.
-    content = "".join(one.sha256 for one in inputs)
+    """Collect the facts from which client availability is generated, such as the seed and the number of clients."""
+    # The result is used as a cache key, so it must differ if the input files differ.
+    content = "".join(file.sha256 for file in inputs)
     return World(scenario.seed, data.num_clients, data.label_counts, scenario.folder, content)

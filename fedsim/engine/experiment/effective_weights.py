@@ -15,18 +15,18 @@ from fedsim.strategies.rates import Rates, compute_rescaling_factors
 def predict_effective_weights(
     rule: Rule, population: Population, cohorts: Iterable[Cohort], rates: Rates | None = None
 ) -> Vector | None:
-    """Return each client's share (N,) of the total aggregation weight, as a run reports it in `effective_weight`.
+    """Predict each client's share of the total aggregation weight of a run, which is its `effective_weight` metric.
 
     Parameters
     ----------
     rule : the aggregation rule.
     population : all clients.
-    cohorts : the buffer of each server step.
+    cohorts : the clients whose updates each server step aggregates.
     rates : the learning rate by step, if stored updates are rescaled to the current one.
 
     Returns
     -------
-    The shares, or None if the rule's coefficients depend on the values of the updates.
+    The shares (N,), or None if the rule's coefficients depend on the values of the updates.
     """
     correction = rule.corrected_by()
     if not rule.linear or (correction is not None and not correction.linear):
@@ -37,11 +37,17 @@ def predict_effective_weights(
         requests = rule.ask(state, cohort)
         if any(isinstance(request, Dot | ClientDots) for request in requests.values()):
             return None
-        used = compute_coefficients(rule, state, cohort, population.weights)
-        used = used if rates is None else used.rescaled(compute_rescaling_factors(rates, last_seen, cohort.round))
-        if used.stale is not None:
-            total += np.where(last_seen > 0, used.stale, 0.0)  # A client that was never seen has no stored update.
-        np.add.at(total, cohort.clients, used.fresh)
+        coefficients = compute_coefficients(rule, state, cohort, population.weights)
+        coefficients = (
+            coefficients
+            if rates is None
+            else coefficients.rescaled(compute_rescaling_factors(rates, last_seen, cohort.round))
+        )
+        if coefficients.stale is not None:
+            total += np.where(
+                last_seen > 0, coefficients.stale, 0.0
+            )  # A client that was never seen has no stored update.
+        np.add.at(total, cohort.clients, coefficients.fresh)
         last_seen[cohort.clients] = cohort.round
         state, _ = rule.step(state, cohort, create_zero_sums(requests, 0))
     return total / total.sum() if total.sum() > 0 else total

@@ -1,4 +1,4 @@
-"""Runs evaluations on the hosts: always in a GPU run, and in a CPU run if that is faster than on the driver."""
+"""Evaluate the model on the workers (hosts): always on GPUs, and on CPUs if that is faster than in one process."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ TRAINING_COST = 3
 
 
 class HostEvaluation:
-    """Decides where the evaluations of a run take place, and distributes their chunks to the hosts.
+    """Decides whether the workers (hosts) or the main process evaluate the model, and splits the work among the hosts.
 
-    On CPUs the choice affects only the speed: the hosts compute the same chunks as the driver would.
+    On CPUs the choice affects only the speed, because the hosts compute the same batches as the main process would.
     """
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
@@ -27,21 +27,21 @@ class HostEvaluation:
         self._nodes = grid.one_node_per_host()
 
     def is_used(self, *, hidden: bool) -> bool:
-        """Return whether the hosts should run an evaluation.
+        """Return whether an evaluation should run on the workers (hosts) instead of in the main process.
 
-        `hidden` says that the driver could evaluate in the background while the next rounds train.
+        `can_overlap` says that the main process could evaluate in the background while the next rounds train.
         """
         if self._experiment.task is None or not self._nodes:  # A quadratic objective is a formula, without a model.
             return False
         if self._grid.device != "cpu":
             return True
-        if len(self._nodes) == 1 or not self._is_heavy:
+        if len(self._nodes) == 1 or not self._is_worth_distributing:
             return False
         # With h hosts, sharing takes (training + evaluation) / h, and the background takes at least `evaluation`.
         return not hidden or self._evaluation_cost * (len(self._nodes) - 1) > self._training_cost
 
     def run(self, job: Job, count: int) -> list[Any]:
-        """Give each host a consecutive range of a job's `count` chunks, and return the results in order."""
+        """Split an evaluation's `count` chunks of data among the workers, and return the chunks' results in order."""
         parts = self._run_on(self._nodes[:count], job, count)
         if len(parts) > 1 and not all(part.independent for part in parts):
             # The model carries state from one batch to the next, so one host must see all batches, now and later.
@@ -50,13 +50,13 @@ class HostEvaluation:
         return [result for part in parts for result in part.results]
 
     def _run_on(self, nodes: list[int], job: Job, count: int) -> list[ChunkResults]:
-        cuts = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
-        calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(cuts), strict=True)}
-        answers = self._grid.call_nodes("evaluate", calls)
-        return [answers[node] for node in nodes]
+        boundaries = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
+        calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(boundaries), strict=True)}
+        results = self._grid.call_nodes("evaluate", calls)
+        return [results[node] for node in nodes]
 
     @cached_property
-    def _is_heavy(self) -> bool:
+    def _is_worth_distributing(self) -> bool:
         return self._evaluation_cost * self._experiment.trainer.example_flops >= HEAVY_FLOPS
 
     @cached_property

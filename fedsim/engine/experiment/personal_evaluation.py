@@ -1,4 +1,4 @@
-"""Ask the nodes to evaluate their clients' own models, and warn where only the global model can be evaluated."""
+"""Evaluate the clients' personal models on the workers that hold them, and warn if this is not possible."""
 
 from __future__ import annotations
 
@@ -18,31 +18,34 @@ INCOMPLETE = "the global model has no trained values for the private parameters,
 
 @dataclass
 class PersonalEvaluation:
-    """Collects the results of the evaluations that need the clients' state. They run between two rounds."""
+    """Has the workers evaluate their clients' personal models between two rounds, and collects the scores."""
 
     experiment: Experiment
     grid: NodeGrid
     _warned: bool = False
 
     def collect(self, models: Models, round: int) -> NodeScores | None:
-        """Return the nodes' scores after a round, or None if the run needs none. `models` are the server's."""
+        """Evaluate the clients' personal models after a round and return the scores, or None if the run needs none.
+
+        `models` are the server's models, which supply the shared parameters.
+        """
         per_client, work = self.experiment.judge, self.experiment.scenario.client.work
         if per_client is None:
             return None
-        unwarned = self.experiment.foreign is not None and not per_client.has_own_models and not self._warned
-        if not (per_client.has_own_models or per_client.last_seen or unwarned):
+        may_warn = self.experiment.foreign is not None and not per_client.has_own_models and not self._warned
+        if not (per_client.has_own_models or per_client.last_seen or may_warn):
             return None
         clients, count = per_client.clients.clients, self.grid.num_nodes
-        found = np.full((3, len(clients)), np.nan)
+        table = np.full((3, len(clients)), np.nan)
         for params, members in models:
             uses = np.ones(len(clients), bool) if members is None else np.isin(clients, members)
-            places = {node: np.flatnonzero(uses & (clients % count == node)) for node in range(count)}
+            positions = {node: np.flatnonzero(uses & (clients % count == node)) for node in range(count)}
             settings = round, per_client.has_own_models, self.experiment.scenario.personal_epochs
-            calls = {node: (params, clients[place], *settings) for node, place in places.items() if len(place)}
+            calls = {node: (params, clients[indices], *settings) for node, indices in positions.items() if len(indices)}
             for node, rows in self.grid.call_nodes("evaluate_clients", calls).items():
-                found[:, places[node]] = rows
-        scores = NodeScores(found[0] == 1, found[1], found[2])
-        if unwarned and scores.has_state.any():
+                table[:, positions[node]] = rows
+        scores = NodeScores(table[0] == 1, table[1], table[2])
+        if may_warn and scores.has_state.any():
             self._warned = True
             log.warning(
                 "evaluate.clients scores the global model, although client.work (%s) keeps state for each client. If "
@@ -52,11 +55,18 @@ class PersonalEvaluation:
         return scores
 
     def explain_global_model(self) -> str | None:
-        """Return a notice if the global model lacks private parameters. Warn if only the global model is evaluated."""
+        """Explain that the global model lacks the clients' private parameters, if a personalized run evaluates it.
+
+        Return None if there are no private parameters. If the run evaluates only the global model, log
+        a warning instead and return None.
+        """
         experiment = self.experiment
         if experiment.task is None or not experiment.trainer.segments.private_names:
             return None
         if experiment.judge is None:
-            log.warning("%s; set `evaluate: {clients: all}` for personal_*", INCOMPLETE.format("the metrics test_*"))
+            log.warning(
+                "%s; set `evaluate: {clients: all}` to evaluate the personal models (personal_*)",
+                INCOMPLETE.format("the metrics test_*"),
+            )
             return None
         return f"{INCOMPLETE.format('test_* and client_*')}; personal_* uses each client's own model"

@@ -22,11 +22,11 @@ from fedsim.models.pretrained.tokenizing import TextEncoder
 log = logging.getLogger(__name__)
 
 _CHECKED_ROWS = 64
-"""The number of images, and of lazily read rows, whose values are checked."""
+"""The number of examples whose values are checked before training, for images and for lazily loaded data."""
 
 
 def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
-    """Return the data in the form that the model takes.
+    """Convert a dataset to the inputs of a Hugging Face model: token ids, or images with values from 0 to 1.
 
     Raises
     ------
@@ -37,9 +37,9 @@ def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
         return data if data.input_fields is not None else _prepare_images(data, getattr(config, "num_channels", 3))
     if isinstance(data, TextTable):
         data = _tokenize(model, data, find_pad_id(config))
-    text = config.get_text_config()
-    _check_tokens(model, data, text.vocab_size, getattr(text, "max_position_embeddings", -1))
-    return _prepare_next_tokens(data, text.vocab_size) if model.head == "causal_lm" else data
+    text_config = config.get_text_config()
+    _check_tokens(model, data, text_config.vocab_size, getattr(text_config, "max_position_embeddings", -1))
+    return _prepare_next_tokens(data, text_config.vocab_size) if model.head == "causal_lm" else data
 
 
 def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
@@ -61,7 +61,7 @@ def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
 
 
 def _read_ids(data: Partitioned, x: Any) -> npt.NDArray[Any]:
-    """Return the token ids of rows x. Of lazy data, only the first rows are read."""
+    """Return the token ids in the inputs `x`. If the dataset is loaded lazily, read only its first rows."""
     if data.input_fields is not None:
         return np.asarray(x[:, data.input_fields.columns.get("input_ids", slice(0))])
     return np.asarray(x[:_CHECKED_ROWS] if isinstance(data, LazyData) else x)
@@ -91,8 +91,8 @@ def _prepare_next_tokens(data: Partitioned, vocabulary: int) -> Partitioned:
     ids = _read_ids(data, data.x)
     if data.target_shape != ids.shape[1:] or not 0 < data.num_classes <= vocabulary:
         raise ScenarioError(
-            f"model.head: causal_lm needs one of {vocabulary} tokens as the target of each of the {ids.shape[1]} "
-            f"inputs, but a target has shape {data.target_shape} and {data.num_classes} classes"
+            f"model.head: causal_lm needs a target token for each of the {ids.shape[1]} input tokens, from a "
+            f"vocabulary of {vocabulary}, but the targets have shape {data.target_shape} and {data.num_classes} classes"
         )
     labels = data.y[: len(ids)]
     if not ((labels == ids) | (labels == IGNORE_INDEX)).all():

@@ -10,19 +10,22 @@ from fedsim.server.probe import OWN, select_probed_rules
 
 
 def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
-    """Return why a run never reports a metric. Return None if it does, or if that depends on custom client code."""
+    """Return the reason why a run will never report the metric `name`.
+
+    Return None if the run reports the metric, or if that depends on the user's own client code.
+    """
     metric, (facts, additional) = get_metric_definition(name), experiment.facts()
     assert metric is not None, f"{name}: is not a metric"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):
         correct = f"{metric.name}.TAG" if metric.tagged else metric.name
         return f"{name} is never measured: the name is {correct}"
-    lacking = [FACTS[fact] for fact in metric.when if fact not in facts]
+    missing_features = [FACTS[fact] for fact in metric.when if fact not in facts]
     reported = appearing(facts, additional)
     if not metric.tagged:
         if name in reported:
             return None
-    elif not lacking:
+    elif not missing_features:
         probe = experiment.scenario.probe
         if probe is None or not metric.name.startswith("probe_"):
             return None
@@ -30,5 +33,6 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
         return (
             None if tag in tags else f"{name} is never measured in this run: the probe reports only {', '.join(tags)}"
         )
-    had = [one for one in reported if one in HEADLINES or find_metric(one).when == ("task",)]
-    return f"{name} is never measured in this run: it needs {' and '.join(lacking)}; the run measures {', '.join(had)}"
+    available = [other for other in reported if other in HEADLINES or find_metric(other).when == ("task",)]
+    needs = " and ".join(missing_features)
+    return f"{name} is never measured in this run: it needs {needs}; the run measures {', '.join(available)}"

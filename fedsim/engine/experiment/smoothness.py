@@ -20,7 +20,7 @@ LINEAR = ("linear", "linear-regression")
 
 
 def smoothness_constants(data: ClientData, model: Any) -> Vector:
-    """Return the smoothness constants L_i (N,).
+    """Return the Lipschitz constant of each client's gradient (its smoothness constant), as an array (N,).
 
     Raises
     ------
@@ -34,8 +34,8 @@ def smoothness_constants(data: ClientData, model: Any) -> Vector:
             "list a weight for each client"
         )
     counts = data.num_examples.tolist()
-    held = (data.rows(np.array([client]), np.arange(count)[None]).x[0] for client, count in enumerate(counts))
-    return np.array([_logistic_smoothness(x) for x in held])
+    features = (data.rows(np.array([client]), np.arange(count)[None]).x[0] for client, count in enumerate(counts))
+    return np.array([_logistic_smoothness(x) for x in features])
 
 
 def _logistic_smoothness(x: Any) -> float:
@@ -49,10 +49,14 @@ def _logistic_smoothness(x: Any) -> float:
 def compute_compression_scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
-    """Return EF21-W's factor for each client, its objective weight over its smoothness weight; None if all are 1."""
+    """Return the factor by which EF21-W scales each client's compressed update, or None without `uplink.weights`.
+
+    The factor is the client's objective weight divided by its share of the sum of all smoothness constants. `given`
+    lists these constants, or is "smoothness" to compute them from the data.
+    """
     if given is None:
         return None
-    found = smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)
-    if len(found) != len(weights):
-        raise ScenarioError(f"uplink.weights: has {len(found)} entries for {len(weights)} clients")
-    return tuple((weights * found.sum() / found).tolist())
+    constants = smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)
+    if len(constants) != len(weights):
+        raise ScenarioError(f"uplink.weights: has {len(constants)} entries for {len(weights)} clients; give one each")
+    return tuple((weights * constants.sum() / constants).tolist())

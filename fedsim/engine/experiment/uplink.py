@@ -14,7 +14,7 @@ from fedsim.scenario import Scenario
 
 
 def build_uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkPlan | None:
-    """Return the nodes' compression settings, or None if uploads are not compressed."""
+    """Return the settings for compressing the clients' updates, or None if the updates are not compressed."""
     codec = scenario.uplink
     if scenario.client.work.restores:  # The client's code handles the codec itself, and the nodes only count bytes.
         return UplinkPlan(codec or Nothing(), scenario.seed)
@@ -26,44 +26,50 @@ def build_uplink_plan(scenario: Scenario, data: ClientData, population: Populati
 
 
 def check(codec: Codec, size: int, *, changes: bool = False) -> None:
-    """Reject a codec that cannot encode vectors of length `size`, or that must be contractive and cannot be made so.
+    """Check that a compression method (codec) can be used in a run.
 
-    Error feedback needs a contractive codec. So do clients that send changes to their memories, which `changes`
-    indicates.
+    Error feedback needs a contractive codec, whose error is smaller than its input. An unbiased codec can be scaled to
+    be contractive only if it defines its variance.
+
+    Parameters
+    ----------
+    codec : the compression method.
+    size : the length of the vectors to compress.
+    sends_differences : whether clients send changes to their stored vectors, which also needs a contractive codec.
 
     Raises
     ------
     ScenarioError : the codec is unsuitable. The message names the key and the reason.
     """
-    wrong = codec.fits(size)
-    if wrong is not None:
-        raise ScenarioError(f"uplink.{wrong}")
+    problem = codec.fits(size)
+    if problem is not None:
+        raise ScenarioError(f"uplink.{problem}")
     if codec.feedback != "none" and codec.unbiased and codec.variance(size) is None:
-        text = "error feedback divides an unbiased codec by 1 + variance(size), but the codec defines no variance"
+        text = "error feedback needs the variance of an unbiased codec; add a method variance(size) to the codec"
         raise ScenarioError(f"uplink.feedback: {text}")
     if changes and codec.unbiased and codec.variance(size) is None:
-        text = "this strategy divides an unbiased codec by 1 + variance(size), but the codec defines no variance"
+        text = "this strategy needs the variance of an unbiased codec; add a method variance(size) to the codec"
         raise ScenarioError(f"uplink.codec: {text}")
 
 
 def sends_changes(rule: Rule, population: Population) -> bool:
     """Return whether clients upload changes to vectors that they also store, such as control variates."""
-    empty, nobody = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
+    empty, empty_cohort = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.corrected_by()):
         if part is not None and part.memories:
-            asked = part.ask(part.start(empty, population), nobody).values()
-            if any(one.vector in part.memories for one in asked):
+            requests = part.ask(part.start(empty, population), empty_cohort).values()
+            if any(request.vector in part.memories for request in requests):
                 return True
     return False
 
 
 def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
     """Return how many numbers a client sends, for a model with `size` parameters."""
-    known = scenario.client.work.scalars(scenario.client)
-    return size if known is None else known
+    num_scalars = scenario.client.work.scalars(scenario.client)
+    return size if num_scalars is None else num_scalars
 
 
 def count_upload_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
     """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
-    sent, codec = count_uploaded_numbers(scenario, size), scenario.uplink or Nothing()
-    return (codec.nbytes(sent) if sent else 0) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.
+    num_values, codec = count_uploaded_numbers(scenario, size), scenario.uplink or Nothing()
+    return (codec.nbytes(num_values) if num_values else 0) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.

@@ -1,1 +1,1 @@
-"""Decentralized training: the models stay on the nodes, and the hosts exchange them directly."""
+"""Decentralized (gossip) training: each client has its own model, and averages it with its neighbors' models."""

@@ -1,4 +1,7 @@
-"""The training loop of gossip: train, exchange models between hosts, merge. Models do not pass through the driver."""
+"""The training loop for decentralized (gossip) training: train locally, exchange models, and average them.
+
+The workers exchange the models directly, so no model passes through the main process.
+"""
 
 from __future__ import annotations
 
@@ -36,38 +39,41 @@ class PeerProgress:
 
 @dataclass(kw_only=True)
 class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
-    """Trains one model per client. After local training, a second message makes the nodes merge their models."""
+    """The training loop without a server: in each round, clients train their own models and average with neighbors."""
 
     strategy: GossipStrategy
     mean_is_finite: bool = True
 
     def initial_progress(self) -> PeerProgress:
-        """Return the state before round 1."""
+        """Return the state of a gossip run before round 1."""
         return PeerProgress(0, self.strategy.begin(), (MixingRows.empty(),) * self.strategy.rule.spectral_window)
 
     def restore_strategy(self, progress: PeerProgress) -> None:
-        """Restore the strategy's undelivered messages and the clients' clocks from the loop's state."""
+        """Give the gossip strategy its saved state: the undelivered messages and when each client trains next."""
         self.strategy.state = progress.gossip
 
     def choose(self, round: int) -> Sequence[Message]:
-        """Select the available clients whose turn it is to train, and build their nodes' messages."""
+        """Choose the available clients that train in this round, and build the messages for their nodes."""
         return list(self.strategy.configure_train(round, ArrayRecord(), ConfigRecord(), self.grid))
 
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[PeerOutcome]:
-        """Find out which clients finished training, then have the nodes merge their neighbors' models."""
-        strategy, busy = self.strategy, replies.host_seconds
+        """Finish a gossip round: each client that has trained averages its model with the models of its neighbors."""
+        strategy, train_seconds = self.strategy, replies.host_seconds
         failures = self.call_timed("step_s", strategy.receive_trained, round, replies.replies)
         self.check_failures(round, failures)
         messages = self.call_timed("step_s", lambda: list(strategy.configure_merge(round, self.grid)))
         sent = self.call_timed("send_s", self.grid.send_work, messages)
         merged = self.call_timed("collect_s", self.grid.collect, sent)
         outcome = self.call_timed("step_s", strategy.step, round, merged.replies)
-        again = merged.host_seconds
-        both = {host: busy.get(host, 0.0) + again.get(host, 0.0) for host in {**busy, **again}}
-        return CompletedRound(self.environment.compute_attendance(round), outcome, both)
+        merge_seconds = merged.host_seconds
+        host_seconds = {
+            host: train_seconds.get(host, 0.0) + merge_seconds.get(host, 0.0)
+            for host in {**train_seconds, **merge_seconds}
+        }
+        return CompletedRound(self.environment.compute_attendance(round), outcome, host_seconds)
 
     def advance(self, round: int, completed: CompletedRound[PeerOutcome]) -> dict[str, float]:
-        """Advance the pending messages and the clocks, and return the round's metrics."""
+        """Update the state of the gossip run after a round, and return the round's metrics."""
         assert self.strategy.state is not None
         before, outcome, arrivals = self.progress, completed.outcome, completed.attendance.arrivals
         self._progress = PeerProgress(
@@ -87,12 +93,12 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         return {**values, **self.phase_seconds(completed.host_seconds)}
 
     def is_finite(self) -> bool:
-        """Return whether the mean model was finite at the latest evaluation."""
+        """Return whether the mean of all clients' models was free of NaN and infinity at the latest evaluation."""
         return self.mean_is_finite
 
     def evaluate(self, round: int) -> None:
-        """Have the nodes evaluate their clients' models and the mean model."""
-        began = perf_counter()
+        """Evaluate the clients' own models and the mean of all models on the workers, and report the metrics."""
+        start = perf_counter()
         strategy = self.strategy
         self._exchange_messages(strategy.configure_evaluate(round, ArrayRecord(), ConfigRecord(), self.grid))
         replies = decode_replies(self._exchange_messages(strategy.configure_evaluate_models(round, self.grid)))
@@ -102,17 +108,23 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         if window:
             values["spectral_gap"] = spectral_gap(window, self.experiment.population.num_clients)
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
-        self.report_evaluation(round, values, perf_counter() - began)
+        self.report_evaluation(round, values, perf_counter() - start)
 
     def _exchange_messages(self, messages: Iterable[Message]) -> Sequence[Message]:
         return list(self.grid.send_and_receive(list(messages)))
 
     def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the arrays for params.npz (all models (N, d) as `nodes`, and their mean), and the models to hash."""
+        """Fetch the final models of all clients from the workers.
+
+        Returns
+        -------
+        The arrays for params.npz (the mean model by tensor name, and all N models as `nodes`), and the N models
+        as one array, from which `params_sha256` is computed.
+        """
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.total), np.float32)  # (N, d + b)
-        asked = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))
-        for clients, models in self.grid.call_nodes("export", asked).values():
+        arguments = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))
+        for clients, models in self.grid.call_nodes("export", arguments).values():
             nodes[clients] = models
         mean = np.add.reduce(nodes, axis=0, dtype=np.float64) / count
         return {"nodes": nodes, **self.experiment.trainer.to_state_dict(mean.astype(np.float32))}, nodes

@@ -10,10 +10,10 @@ from fedsim.clients.evaluation import rename_to_metrics
 from fedsim.clients.gossip.merge import TensorSlices
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.core import Layout
-from fedsim.core.contracts import Vector
 from fedsim.core.sums import add_exactly
-from fedsim.engine.round.measure import CRASHES
+from fedsim.engine.round.measure import compute_participation_metrics
 from fedsim.participation.environment import Attendance
+from fedsim.server.coordinator import sum_in_order
 from fedsim.server.gossip import PeerOutcome, PeerReply
 
 TENSOR_MEANS = (
@@ -22,7 +22,7 @@ TENSOR_MEANS = (
     ("variance_merged", "merged", "variance_merged"),
     ("factor", "merged", "correction_factor"),
 )
-"""The per-tensor means: the key of the nodes' sums, the count to divide by, and the metric's name."""
+"""The gossip metrics that are reported per tensor, as (key in the replies, count to divide by, metric name)."""
 
 
 def compute_gossip_metrics(
@@ -31,17 +31,12 @@ def compute_gossip_metrics(
     """Return the metrics of one round of gossip."""
     statistics = add_exactly(reply.values["statistics"] for reply in outcome.trained)
     clients = statistics.get("clients", 0.0)
-    crashed = sum(failure.kind in CRASHES for failure in outcome.failures)
     exchange = outcome.exchange
-    posted = exchange.attempted - exchange.dropped
+    num_sent = exchange.attempted - exchange.dropped
     tensors = TensorSlices.from_layout(layout, plan.tensors)
-    moments = 16 * len(tensors.names) if plan.correct or plan.track else 0
+    statistics_bytes = 16 * len(tensors.names) if plan.correct or plan.track else 0
     values = {
-        "cohort_size": float(len(outcome.cohort)),
-        "empty_round": float(len(outcome.cohort) == 0),
-        "num_invited": float(len(attendance.scheduled)),
-        "num_crashed": float(crashed),
-        "num_lost": float(len(outcome.failures) - crashed),
+        **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
         "messages": float(2 * (len(outcome.trained) + len(outcome.merged))),
         "bytes_down": float(outcome.bytes_down),
         "bytes_up": float(sum(reply.nbytes for reply in (*outcome.trained, *outcome.merged))),
@@ -49,47 +44,38 @@ def compute_gossip_metrics(
         "messages_dropped": float(exchange.dropped),
         "messages_delivered": float(exchange.delivered),
         "messages_in_flight": float(exchange.in_flight),
-        "bytes_exchanged": float(posted * (layout.nbytes + moments)),
+        "bytes_exchanged": float(num_sent * (layout.nbytes + statistics_bytes)),
     }
     if clients:
         values["train_loss"] = statistics["loss"] / clients
-    if attendance.arrivals is not None:
-        values["num_late"] = float(len(attendance.arrivals.late))
-        values["num_surplus"] = float(len(attendance.arrivals.surplus))
-    return values | _tensor_metrics(outcome, tensors, int(clients))
+    return values | _compute_tensor_metrics(outcome, tensors, int(clients))
 
 
-def _tensor_metrics(outcome: PeerOutcome, tensors: TensorSlices, clients: int) -> dict[str, float]:
-    """Return the per-tensor metrics: the means over clients, and the largest correction factor."""
+def _compute_tensor_metrics(outcome: PeerOutcome, tensors: TensorSlices, clients: int) -> dict[str, float]:
+    """Return the metrics of gossip's variance correction per tensor: means over clients, and the largest factor."""
     replies = (*outcome.trained, *outcome.merged)
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merged)}
     values: dict[str, float] = {}
-    for key, over, metric in TENSOR_MEANS:
-        sums = _add_node_sums([reply.values[key] for reply in replies if key in reply.values])
-        if sums is not None and counts[over]:
-            values |= {f"{metric}.{name}": float(v) / counts[over] for name, v in zip(tensors.names, sums, strict=True)}
+    for key, count_key, metric in TENSOR_MEANS:
+        sums = sum_in_order([reply.values[key] for reply in replies if key in reply.values])
+        if sums is not None and counts[count_key]:
+            values |= {
+                f"{metric}.{name}": float(v) / counts[count_key] for name, v in zip(tensors.names, sums, strict=True)
+            }
     largest = [reply.values["factor_max"] for reply in outcome.merged if "factor_max" in reply.values]
     if largest and counts["merged"]:
-        most = np.max(np.array(largest), axis=0)
-        values |= {f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, most, strict=True)}
-    vanished = _add_node_sums([reply.values["vanished"] for reply in outcome.merged if "vanished" in reply.values])
+        max_factors = np.max(np.array(largest), axis=0)
+        values |= {
+            f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, max_factors, strict=True)
+        }
+    vanished = sum_in_order([reply.values["vanished"] for reply in outcome.merged if "vanished" in reply.values])
     if vanished is not None:
         values["num_degenerate"] = float(vanished.sum())
     return values
 
 
-def _add_node_sums(parts: Sequence[Sequence[float]]) -> Vector | None:
-    """Add up the nodes' sums in order. Return None if there are none."""
-    if not parts:
-        return None
-    sums = np.zeros(len(parts[0]))
-    for part in parts:
-        sums += np.asarray(part, np.float64)
-    return sums
-
-
 def evaluation_metrics(replies: Sequence[PeerReply], num_clients: int) -> dict[str, float]:
-    """Return the evaluation metrics of the mean model and of the clients' own models."""
+    """Return a gossip run's evaluation metrics: those of the mean model, and statistics over the clients' models."""
     mean = next(reply.values["mean"] for reply in replies if "mean" in reply.values)
     values = rename_to_metrics(mean)
     values["consensus_distance"] = sum(float(reply.values["distance"]) for reply in replies) / num_clients

@@ -5,8 +5,8 @@ Nothing here draws random numbers or affects training.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from math import isnan, sqrt
 from sys import float_info
 from typing import Any
@@ -15,9 +15,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.delivery import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
-from fedsim.core import Diagnostics, Population, Reply, Strategy
+from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.messages import PAYLOAD
+from fedsim.core.state import SAVED_AS
 from fedsim.models.lora.factors import Adapters
 from fedsim.participation.environment import Attendance
 from fedsim.server.adapters import relative_error
@@ -25,12 +26,31 @@ from fedsim.server.coordinator import RoundResult
 
 Arrays = dict[str, npt.NDArray[Any]]
 CRASHES = ("raised", "non-finite", "shape", "timeout", "crash", "host")
+"""The kinds of client failure that count in `num_crashed`. The other kinds are lost messages."""
+
+
+def compute_participation_metrics(
+    cohort: Cohort, failures: Sequence[Failure], attendance: Attendance
+) -> dict[str, float]:
+    """Return a round's client counts by metric name: how many were invited, took part, failed or were late."""
+    crashed = sum(failure.kind in CRASHES for failure in failures)
+    values = {
+        "cohort_size": float(len(cohort)),
+        "empty_round": float(len(cohort) == 0),
+        "num_invited": float(len(attendance.scheduled)),
+        "num_crashed": float(crashed),
+        "num_lost": float(len(failures) - crashed),
+    }
+    if attendance.arrivals is not None:
+        values["num_late"] = float(len(attendance.arrivals.late))
+        values["num_surplus"] = float(len(attendance.arrivals.surplus))
+    return values
 
 
 def round_metrics(
     outcome: RoundResult,
     totals: RunTotals,
-    sent: Mapping[str, float],
+    traffic: Mapping[str, float],
     attendance: Attendance,
     rule: Strategy,
     population: Population,
@@ -39,18 +59,13 @@ def round_metrics(
     """Return the metrics of one training round."""
     statistics = outcome.cohort.statistics
     clients = statistics.get("clients", 0.0)
-    crashed = sum(failure.kind in CRASHES for failure in outcome.failures)
     values = {
-        "cohort_size": float(len(outcome.cohort)),
-        "empty_round": float(len(outcome.cohort) == 0),
-        "num_invited": float(len(attendance.scheduled)),
-        "num_crashed": float(crashed),
-        "num_lost": float(len(outcome.failures) - crashed),
+        **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
         # In float32, the squares overflow long before the parameters do.
         "params_norm": sqrt(square_norm(params.astype(np.float64))),
         "update_norm": 0.0 if outcome.update is None else sqrt(square_norm(outcome.update)),
     }
-    if outcome.used is not None:  # `used` is None if the rule is not linear in the clients' updates.
+    if outcome.used is not None:  # Only a rule that is linear in the clients' updates has coefficients.
         values["objective_tv"] = totals.total_variation(population.weights)
     if outcome.adapters is not None:
         values["aggregation_error"] = relative_error(outcome.adapters)
@@ -62,13 +77,11 @@ def round_metrics(
             values["update_variance"] = update_variance(
                 clients, statistics["delta_square"], outcome.cohort_sum / clients
             )
-    values |= sent
+    values |= traffic
     values["messages"] = 2.0 * len(outcome.replies)  # One task and one reply per node.
     # The model is sent once per node, regardless of how many of its clients train.
     values["wire_bytes"] = float(count_reply_bytes(outcome.replies) + len(outcome.replies) * params.nbytes)
     if attendance.arrivals is not None:
-        values["num_late"] = float(len(attendance.arrivals.late))
-        values["num_surplus"] = float(len(attendance.arrivals.surplus))
         values["virtual_s"] = totals.virtual_s
     if outcome.cohort.delays is not None and len(outcome.cohort):
         values["staleness_mean"] = float(outcome.cohort.delays.mean())
@@ -80,17 +93,15 @@ def round_metrics(
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
     values |= outcome.diagnostics.values
-    return (
-        values | compute_weight_metrics(outcome.diagnostics, population)
-        if WEIGHT in outcome.diagnostics.vectors
-        else values
-    )
+    if WEIGHT in outcome.diagnostics.vectors:
+        values |= compute_weight_metrics(outcome.diagnostics, population)
+    return values
 
 
 def average_custom_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics that custom client code reports, each averaged over the clients that report it.
 
-    >>> average_custom_metrics({"told.accuracy": 1.5, "telling.accuracy": 2.0, "loss": 1.0})
+    >>> average_custom_metrics({f"{METRIC_SUM_PREFIX}accuracy": 1.5, f"{METRIC_COUNT_PREFIX}accuracy": 2.0})
     {'client.accuracy': 0.75}
     """
     names = [name.removeprefix(METRIC_SUM_PREFIX) for name in statistics if name.startswith(METRIC_SUM_PREFIX)]
@@ -106,7 +117,10 @@ def count_reply_bytes(replies: Iterable[Reply]) -> int:
 
 
 def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
-    """Return the bias and variance of a strategy's estimates relative to 1/p_i; empty if p_i is unknown."""
+    """Return the bias and variance of a strategy's estimates of the clients' inverse participation probabilities.
+
+    The result is empty if the true probabilities are unknown.
+    """
     if population.probabilities is None:
         return {}
     relative = diagnostics.vectors[WEIGHT] * population.probabilities
@@ -118,7 +132,14 @@ def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> 
 
 @dataclass(frozen=True)
 class WeightTotals:
-    """Per-client sums of the weights (estimates of 1/p_i) and their squares, and how often each was capped."""
+    """Running sums for a strategy, such as FedAU, that weights each client by an estimate of its inverse probability.
+
+    Attributes
+    ----------
+    rounds : the number of rounds so far.
+    total, square : (N,) the sum of each client's weights over these rounds, and the sum of their squares.
+    cutoffs : (N,) how often each client's weight was capped.
+    """
 
     rounds: int
     total: Vector
@@ -126,73 +147,78 @@ class WeightTotals:
     cutoffs: Ids
 
     def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> WeightTotals:
-        """Return the totals after a round that used these weights."""
+        """Return the sums with one more round, given each client's weight in that round and whether it was capped."""
         return WeightTotals(self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff)
 
     def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
-        """Return each client's mean and variance of its weight, its cutoff count and, if p_i is known, its bias."""
+        """Return per-client metrics of the estimated weights: mean, variance, times capped and, if known, the bias."""
         count = max(1, self.rounds)
         mean = self.total / count
-        found: Arrays = {
+        vectors: Arrays = {
             "weight_mean": mean,
             "weight_variance": np.maximum(0.0, self.square / count - mean**2),  # Rounding can make it negative.
             "cutoff_hits": self.cutoffs,
         }
-        return found if probabilities is None else found | {"weight_bias": mean - 1.0 / probabilities}
+        return vectors if probabilities is None else vectors | {"weight_bias": mean - 1.0 / probabilities}
 
 
 @dataclass(frozen=True)
 class RunTotals:
-    """The totals that accumulate over a run.
+    """The statistics that accumulate over the rounds of a run, such as the traffic and each client's total weight.
 
     Attributes
     ----------
     last_seen : (N,) the last round in which each client took part; 0 means never.
-    effective : (N,) the sum of the coefficients with which each client's deltas entered the updates, whether fresh,
-        stored or part of a running mean. It shows which objective the run really optimized.
+    effective_weights : (N,) the sum of the coefficients with which each client's updates entered the global model,
+        whether fresh, stored or part of a running mean. It shows which objective the run really optimized.
     virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
-    weights : the totals of a rule that estimates 1/p_i, otherwise None.
-    staleness : under a buffered server, the number of aggregated updates with staleness 0, 1, 2 and so on.
-    missed : (N,) the total rank of the changes to the LoRA base weights that each client has yet to fetch, or None.
+    weights : the sums of a rule that estimates inverse participation probabilities, otherwise None.
+    unfetched_base_rank : (N,) the total rank of the changes to the LoRA base weights that each client has yet to
+        download, or None.
+    staleness : with an asynchronous server, the number of aggregated updates with staleness 0, 1, 2 and so on.
     """
 
     last_seen: npt.NDArray[np.int64]
-    effective: Vector
+    effective_weights: Vector = field(metadata={SAVED_AS: "effective"})
     virtual_s: float = 0.0
     traffic_bytes: float = 0.0
     weights: WeightTotals | None = None
-    missed: Ids | None = None
+    unfetched_base_rank: Ids | None = field(default=None, metadata={SAVED_AS: "missed"})
     staleness: Ids | None = None
 
     @staticmethod
     def start(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
-        """Return the totals before round 1. `diagnostics` are those of the strategy's initial state."""
+        """Return a run's statistics before round 1. `diagnostics` shows if the strategy estimates client weights."""
         zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
         return RunTotals(
             counts, zeros, weights=WeightTotals(0, zeros, zeros, counts) if WEIGHT in diagnostics.vectors else None
         )
 
-    def add_round(self, outcome: RoundResult, attendance: Attendance, sent: Mapping[str, float]) -> RunTotals:
-        """Return the totals after one more round. `sent` holds the round's bytes in each direction."""
+    def add_round(self, outcome: RoundResult, attendance: Attendance, traffic: Mapping[str, float]) -> RunTotals:
+        """Return the run's statistics with a round added. `traffic` holds the round's bytes in each direction."""
         cohort = outcome.cohort
-        effective = self.effective.copy()  # States are immutable, because a rollback needs the earlier totals.
+        effective_weights = (
+            self.effective_weights.copy()
+        )  # States are immutable, because a rollback needs the earlier totals.
         if outcome.used is not None:
             if outcome.used.stale is not None:
                 # A client that never took part has no memory, so its coefficient had no effect.
-                effective += np.where(self.last_seen > 0, outcome.used.stale, 0.0)
-            np.add.at(effective, cohort.clients, outcome.used.fresh)  # A client can be in a buffer twice.
+                effective_weights += np.where(self.last_seen > 0, outcome.used.stale, 0.0)
+            np.add.at(effective_weights, cohort.clients, outcome.used.fresh)  # A client can be in a buffer twice.
         last_seen = self.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
         weights, diagnostics = self.weights, outcome.diagnostics.vectors
         if weights is not None:
             weights = weights.add_round(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
-        missed = self.missed
+        unfetched_base_rank = self.unfetched_base_rank
         rank = 0 if outcome.adapters is None else outcome.adapters.base_rank
-        if rank or missed is not None:
-            missed = np.zeros_like(last_seen) if missed is None else missed.copy()
+        if rank or unfetched_base_rank is not None:
+            unfetched_base_rank = (
+                np.zeros_like(last_seen) if unfetched_base_rank is None else unfetched_base_rank.copy()
+            )
             if outcome.extra_bytes is not None:  # Otherwise nothing was sent.
-                missed[attendance.scheduled] = 0
-            missed += rank
+                unfetched_base_rank[attendance.scheduled] = 0
+            unfetched_base_rank += rank
         staleness = self.staleness
         if cohort.delays is not None:
             before = np.zeros(0, np.int64) if staleness is None else staleness
@@ -200,11 +226,11 @@ class RunTotals:
             staleness[: len(before)] += before
         return RunTotals(
             last_seen,
-            effective,
+            effective_weights,
             self.virtual_s + (attendance.arrivals.seconds if attendance.arrivals else 0.0),
-            self.traffic_bytes + sum(sent.values()),
+            self.traffic_bytes + sum(traffic.values()),
             weights,
-            missed,
+            unfetched_base_rank,
             staleness,
         )
 
@@ -214,39 +240,53 @@ class RunTotals:
         return round - seen
 
     def total_variation(self, target: Vector) -> float:
-        """Return the total variation distance between effective and intended client weights; 0 means no bias."""
-        mass = self.effective.sum()
-        if mass <= 0:
+        """Return the total variation distance between the clients' actual and intended weights in the objective.
+
+        A distance of 0 means that uneven participation has not biased the objective.
+        """
+        total_weight = self.effective_weights.sum()
+        if total_weight <= 0:
             return 0.0
-        return float(0.5 * np.abs(self.effective / mass - target).sum())
+        return float(0.5 * np.abs(self.effective_weights / total_weight - target).sum())
 
     def build_client_vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
-        """Return the per-client vectors of an evaluated round: effective weights, update ages, estimates of 1/p_i."""
-        mass = self.effective.sum()
-        found: Arrays = {"effective_weight": self.effective / mass if mass > 0 else self.effective}
+        """Return the metrics that are arrays, such as each client's effective weight and the histogram of staleness."""
+        total_weight = self.effective_weights.sum()
+        vectors: Arrays = {
+            "effective_weight": self.effective_weights / total_weight if total_weight > 0 else self.effective_weights
+        }
         if rule.remembers:
-            found["memory_age_histogram"] = np.bincount(self.compute_memory_ages(round))
+            vectors["memory_age_histogram"] = np.bincount(self.compute_memory_ages(round))
         if self.staleness is not None:
-            found["staleness_histogram"] = self.staleness
-        return found | (self.weights.build_client_vectors(population.probabilities) if self.weights is not None else {})
+            vectors["staleness_histogram"] = self.staleness
+        return vectors | (
+            self.weights.build_client_vectors(population.probabilities) if self.weights is not None else {}
+        )
 
 
 def compute_traffic(
-    outcome: RoundResult, attendance: Attendance, adapters: Adapters | None = None, missed: Ids | None = None
+    outcome: RoundResult,
+    attendance: Attendance,
+    adapters: Adapters | None = None,
+    unfetched_base_rank: Ids | None = None,
 ) -> dict[str, float]:
-    """Return a round's simulated traffic: the model to each invited client, and a delta from each participant.
+    """Return the bytes that a round sends down (the model to each invited client) and up (the participants' updates).
 
-    The vectors of a correction are included. Compressed uploads are counted by the nodes that encode them. A round of
-    purely local training has no traffic. With `adapters`, invited clients also fetch the changes of the base that they
-    have missed; see `RunTotals.missed`.
+    A drift correction's extra vectors are included. Compressed uploads are counted by the nodes that encode them. A
+    round of only local training has no traffic. With LoRA `adapters`, invited clients also download the changes to the
+    base weights since their last round. `unfetched_base_rank` (N,) gives the rank of those changes.
     """
     if outcome.extra_bytes is None:
         return {"bytes_down": 0.0, "bytes_up": 0.0}
-    down, up = (attendance.model_bytes + more for more in outcome.extra_bytes)
-    statistics = outcome.cohort.statistics.get(PAYLOAD)
-    sent = len(outcome.cohort) * up if statistics is None else statistics
-    base = 0 if adapters is None or missed is None else adapters.count_base_bytes(missed[attendance.scheduled])
-    return {"bytes_down": float(len(attendance.scheduled) * down + base), "bytes_up": float(sent)}
+    down, up = (attendance.model_bytes + extra for extra in outcome.extra_bytes)
+    compressed_bytes = outcome.cohort.statistics.get(PAYLOAD)
+    uploaded = len(outcome.cohort) * up if compressed_bytes is None else compressed_bytes
+    base_bytes = (
+        0
+        if adapters is None or unfetched_base_rank is None
+        else adapters.count_base_bytes(unfetched_base_rank[attendance.scheduled])
+    )
+    return {"bytes_down": float(len(attendance.scheduled) * down + base_bytes), "bytes_up": float(uploaded)}
 
 
 def square_norm(vector: npt.NDArray[np.float64]) -> float:
@@ -259,11 +299,11 @@ def square_norm(vector: npt.NDArray[np.float64]) -> float:
 
 
 def update_variance(count: float, square_norms: float, mean: npt.NDArray[np.float64]) -> float:
-    """Return (1/n) sum_i ||delta_i - mean||^2 from the count n, sum_i ||delta_i||^2 and the mean (d,).
+    """Return the variance of the clients' updates from their number, their summed squared norms and their mean (d,).
 
-    By the parallel-axis identity this is sum_i ||delta_i||^2 / n - ||mean||^2. The two terms cancel when the deltas
-    agree: what is left below the rounding error of sums over n clients and d entries is noise, and reported as 0. An
-    empty cohort has variance 0.
+    For n updates delta_i, the variance (1/n) sum_i ||delta_i - mean||^2 equals sum_i ||delta_i||^2 / n - ||mean||^2.
+    The two terms cancel when the updates agree, so a result below the rounding error of these sums is reported as 0.
+    The variance of no updates is 0.
 
     >>> update_variance(2, 0.0 + 4.0, np.array([1.0]))
     1.0

@@ -36,23 +36,23 @@ MAX_TIMINGS = 10_000
 
 
 class LoopProgress(Protocol):
-    """The state of a loop after a round. It is stored in checkpoints."""
+    """The protocol for a training loop's state between two rounds, which checkpoints store."""
 
     @property
     def round(self) -> int:
-        """The last completed round."""
+        """The number of the last completed round."""
 
 
 class StepOutcome(Protocol):
-    """The result of a strategy's step."""
+    """The protocol for the result of a round's aggregation step: which clients took part, and which failed."""
 
     @property
     def cohort(self) -> Cohort:
-        """The clients whose updates arrived."""
+        """The clients whose updates arrived in this round."""
 
     @property
     def failures(self) -> Sequence[Failure]:
-        """The clients that failed."""
+        """The clients that failed in this round, each with the reason."""
 
 
 ProgressT = TypeVar("ProgressT", bound=LoopProgress)
@@ -60,12 +60,12 @@ OutcomeT = TypeVar("OutcomeT", bound=StepOutcome)
 
 
 def no_hook(point: str, round: int) -> None:
-    """Do nothing. This is the default for the `at` hook."""
+    """Do nothing. This is the default for `on_phase`, the function that is called before each phase of a round."""
 
 
 @dataclass(frozen=True)
 class RunState(Generic[ProgressT]):
-    """The driver's part of a checkpoint. The nodes save the clients' state themselves."""
+    """The state that the main process saves in a checkpoint. The workers save the clients' state separately."""
 
     progress: ProgressT
     early_stopping: EarlyStopping = field(metadata={SAVED_AS: "watch"})
@@ -73,7 +73,7 @@ class RunState(Generic[ProgressT]):
 
 @dataclass(frozen=True)
 class CompletedRound(Generic[OutcomeT]):
-    """A round after its step: the invited clients, the strategy's result, and each host's working time."""
+    """A round whose updates are aggregated: the invited clients, the strategy's result, and each worker's busy time."""
 
     attendance: Attendance
     outcome: OutcomeT
@@ -82,12 +82,12 @@ class CompletedRound(Generic[OutcomeT]):
 
 @dataclass(kw_only=True)
 class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
-    """Runs the rounds of a run and reports their metrics.
+    """The base class of training loops. It runs the rounds of a simulation and reports their metrics.
 
     A round has six phases. Each has one name, which its methods and its timing metric (`choose_s`, ...) share:
 
-    1. choose: select the participants and build the nodes' tasks. This is Flower's `configure_train`, and it calls the
-       rule's `ask`.
+    1. choose: choose the participants and build the nodes' tasks. This is Flower's `configure_train`, and it calls the
+       aggregation rule's `ask`.
     2. send: pass the tasks to the nodes.
     3. collect: wait while the clients train, and receive one reply per node.
     4. step: add up the replies and update the model. This is Flower's `aggregate_train`, and it calls the rule's
@@ -97,12 +97,18 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     Parameters
     ----------
+    experiment : the components of the run.
+    environment : decides which clients are available in each round.
+    grid : the back end on which the clients train.
+    run_id : the id of the run.
+    schedule_hash : the running hash of which clients took part in each round.
     emit : receives the run's events.
     csv : the run's rounds.csv.
-    checkpoint : writes a checkpoint. It is called every `checkpoint.every` rounds.
-    at : is called before each phase with the phase's name and the round. The profiler and the fault tests use it.
+    signals : defers Ctrl-C and SIGTERM while the state is inconsistent.
+    write_checkpoint : is called every `checkpoint.every` rounds.
+    on_phase : is called before each phase with the phase's name and the round, for profiling and for fault tests.
     before_round : is called before each round, and raises an error if the run cannot continue.
-    metrics : the custom metrics, which compute their own value from a round.
+    custom_metric_definitions : the user-defined metrics, which compute their own value from a round.
     callbacks : the user's callbacks, which may stop the run.
     """
 
@@ -133,24 +139,25 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     @property
     def progress(self) -> ProgressT:
-        """The loop's state after the last recorded round."""
+        """The training loop's state after the last completed round."""
         assert self._progress is not None, "`restore` must be called first"
         return self._progress
 
     @property
     def is_restored(self) -> bool:
-        """Whether the loop has a state, initial or from a checkpoint."""
+        """Whether the training loop has been given a state to start from: the initial state or a checkpoint."""
         return self._progress is not None
 
     @property
     def last_round(self) -> int:
-        """The last recorded round; 0 if there is none."""
+        """The number of the last completed round, or 0 before the first round."""
         return 0 if self._progress is None else self._progress.round
 
     def train(self, rounds: int, until: int | None = None) -> Suspendable[None]:
-        """Train until `rounds` rounds are done or a stop condition holds. Yield in each round to wait for the replies.
+        """Run rounds until `rounds` are done or a stop condition holds.
 
-        If `until` is given, training ends after that round, although the run has `rounds` rounds.
+        This is a generator. It yields in each round while the clients train, and the caller sends it their replies. If
+        `until` is given, training pauses after that round, although the run has `rounds` rounds.
         """
         end = rounds if until is None else until
         if self.progress.round == 0:  # A resumed run has already reported round 0.
@@ -162,7 +169,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             round = self.progress.round + 1
             self.clock = {}
             probe = self.experiment.scenario.probe
-            probed = {} if probe is None else self.probe(round)
+            probe_metrics = {} if probe is None else self.probe(round)
             if self.before_round is not None:
                 self.before_round(round)
             self.at("choose", round)
@@ -170,16 +177,16 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             self.at("send", round)
             sent = self.call_timed("send_s", self.grid.send_work, work)
             self.at("collect", round)
-            began = perf_counter()
+            start = perf_counter()
             # The caller trains the clients now, possibly in one batch with those of other runs.
             replies = yield PendingRound(self.grid, sent)
-            self.clock["collect_s"] = perf_counter() - began if replies.seconds is None else replies.seconds
+            self.clock["collect_s"] = perf_counter() - start if replies.seconds is None else replies.seconds
             self.at("step", round)
             # Signals are deferred here, so that the step, the record and the checkpoint happen together or not at all.
             with self.signals.deferring():
                 self.completed = completed = self.step(round, replies)
                 self.at("record", round)
-                self.record(round, completed, probed, last=round == rounds)
+                self.record(round, completed, probe_metrics, last=round == rounds)
                 self.at("save", round)
                 self.save(round)
             if self.callbacks.functions:
@@ -190,16 +197,16 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     @property
     def state(self) -> RunState[ProgressT]:
-        """The state after the last recorded round, for a checkpoint."""
+        """The state to save in a checkpoint: the training progress and the early stopping values."""
         return RunState(self.progress, self.early_stopping)
 
     def restore(self, state: RunState[ProgressT]) -> None:
-        """Continue from a state: the initial one, or one from a checkpoint."""
+        """Set the state from which training continues: the initial state, or a state loaded from a checkpoint."""
         self._progress, self.early_stopping = state.progress, state.early_stopping
         self.restore_strategy(state.progress)
 
     def _determine_status(self, rounds: int) -> str:
-        """Return the run's status: "diverged", "stopped" or "completed". Set `reason` for the first two."""
+        """Return whether the run has "diverged", "stopped" early, or neither ("completed"), and store the reason."""
         scenario = self.experiment.scenario
         if not self.early_stopping.finite and scenario.on_divergence == "stop":
             hint = plugin_location_suffix(scenario.strategy)
@@ -207,38 +214,38 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             return "diverged"
         if self.progress.round >= rounds:  # A condition that is first met in the last round does not stop anything.
             return "completed"
-        why = (
+        condition_met = (
             None if scenario.stop is None else self.early_stopping.find_stop_reason(scenario.stop, self.progress.round)
         )
-        self.reason = why or self.callbacks.reason
+        self.reason = condition_met or self.callbacks.reason
         return "completed" if self.reason is None else "stopped"
 
     @abstractmethod
     def initial_progress(self) -> ProgressT:
-        """Return the loop's state before round 1."""
+        """Return the training loop's state before round 1."""
 
     @abstractmethod
     def restore_strategy(self, progress: ProgressT) -> None:
-        """Restore the strategy's state from `progress`."""
+        """Give the strategy its part of a saved training state, so that it continues from there."""
 
     def probe(self, round: int) -> dict[str, float]:
-        """Measure the bias and variance of this round's update, before the participants are drawn."""
+        """Measure the bias and variance of the next model update, and return them as metrics (by default none)."""
         return {}
 
     @abstractmethod
     def choose(self, round: int) -> Work:
-        """Select the participants and build the nodes' tasks."""
+        """Choose the clients that take part in a round, and build the training tasks for their nodes."""
 
     @abstractmethod
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[OutcomeT]:
-        """Aggregate the replies and update the models."""
+        """Aggregate the clients' replies of a round and update the models."""
 
     def record(
-        self, round: int, completed: CompletedRound[OutcomeT], probed: Mapping[str, float], *, last: bool
+        self, round: int, completed: CompletedRound[OutcomeT], probe_metrics: Mapping[str, float], *, last: bool
     ) -> None:
         """Report the round's metrics, and evaluate if that is due. After this the round counts as done."""
-        began, outcome = perf_counter(), completed.outcome
-        values = {**self.advance(round, completed), **probed}
+        start, outcome = perf_counter(), completed.outcome
+        values = {**self.advance(round, completed), **probe_metrics}
         if self.metrics:
             values |= self.custom_metrics(self.with_models(Round(round, outcome.cohort.clients, values), completed))
         self.environment.add_to_hash(self.schedule, completed.attendance)
@@ -247,8 +254,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         scenario, finite = self.experiment.scenario, self.is_finite()
         if scenario.stop is not None:
             self.early_stopping = self.early_stopping.after_round(values).observe(scenario.stop, values)
-            # If the run stops in this round, the round is evaluated even if no evaluation is due. `reason` gets no
-            # round here, because `worse_than` is checked after the evaluation.
+            # If the run stops in this round, the round is evaluated even if no evaluation is due. No round number is
+            # passed here, because `stop.worse_than` is checked after the evaluation.
             last = last or self.early_stopping.find_stop_reason(scenario.stop) is not None
         due = finite and (last or self._is_evaluation_due(round))
         if self.callbacks.functions:
@@ -257,7 +264,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
                 self.callbacks.dispatch_early()
                 due = finite and self.callbacks.reason is not None
         # This excludes the time to write the row, which the row itself cannot contain.
-        values["record_s"] = perf_counter() - began
+        values["record_s"] = perf_counter() - start
         self.csv.add(round, values, awaits_evaluation=due)
         vectors = {"participants": outcome.cohort.clients}
         if due:
@@ -268,52 +275,59 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         if due:
             self.evaluate(round)
             # Wait only if the evaluation could stop the run before the next round.
-            self.report_evaluations(
-                wait=bool(self.callbacks) or (scenario.stop is not None and scenario.stop.metric is not None)
-            )
+            self.report_evaluations(wait=self._can_evaluation_stop_run)
         # Checked again, because gossip learns only from an evaluation whether its models are finite.
         self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_finite()))
-        took = {name: value for name, value in values.items() if name.endswith("_s")}
-        self.add_timings({**took, "updates_per_s": len(outcome.cohort) / values["round_s"]})
+        timings = {name: value for name, value in values.items() if name.endswith("_s")}
+        self.add_timings({**timings, "updates_per_s": len(outcome.cohort) / values["round_s"]})
+
+    @property
+    def _can_evaluation_stop_run(self) -> bool:
+        """Whether a callback or a stop condition reads the evaluation, so that the next round must wait for it."""
+        stop = self.experiment.scenario.stop
+        return bool(self.callbacks) or (stop is not None and stop.metric is not None)
 
     def _is_evaluation_due(self, round: int) -> bool:
         """Return whether a round is scheduled for evaluation, regardless of where the run ends."""
         scenario = self.experiment.scenario
-        replies = () if scenario.stop is None else scenario.stop.worse_than or ()
-        return round % scenario.evaluate.every == 0 or any(round == at for at, _ in replies)
+        thresholds = () if scenario.stop is None else scenario.stop.worse_than or ()
+        return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
     def with_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
         """Add the current models to the round information that custom metrics receive."""
         return round
 
     def custom_metrics(self, round: Round) -> dict[str, float]:
-        """Compute the custom metrics of a round."""
+        """Compute the user-defined metrics of a round, and return them by name."""
         return {metric.name: float(metric.of(round)) for metric in self.metrics if metric.of is not None}
 
     @abstractmethod
     def advance(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
-        """Advance the loop's state by one round, and return the round's metrics."""
+        """Update the training loop's state with a completed round, and return the round's metrics."""
 
     def vectors(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
-        """Return the per-client vectors that are reported in evaluated rounds."""
+        """Return the metrics that have one value per client. They are reported only in rounds with an evaluation."""
         return {}
 
     @abstractmethod
     def is_finite(self) -> bool:
-        """Return whether the model is still finite."""
+        """Return whether the model is free of NaN and infinity."""
 
     @abstractmethod
     def evaluate(self, round: int) -> None:
-        """Evaluate the model after a round, now or while the next one trains."""
+        """Evaluate the model after a round, either immediately or in the background while the next round trains."""
 
     def report_evaluations(self, *, wait: bool) -> None:
-        """Report the finished evaluations in the order of their rounds. With `wait`, wait for all of them."""
+        """Report the background evaluations that have finished, in round order. With `wait`, wait for all of them."""
         return
 
     def report_evaluation(
         self, round: int, values: Mapping[str, float], seconds: float, vectors: Vectors | None = None
     ) -> None:
-        """Report the results of one evaluation. `vectors` hold the scores of the evaluated clients."""
+        """Pass an evaluation's metrics to rounds.csv, the event listeners, the callbacks and early stopping.
+
+        `vectors` holds the scores of the individually evaluated clients.
+        """
         self.latest["final"] = {"round": round, **values}
         self.callbacks.store_evaluation(round, values)
         # Early stopping ignores an extra evaluation of the last round. Otherwise an extended run could stop in a
@@ -326,21 +340,21 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self.emit(Evaluated(run=self.run, round=round, values=values, vectors=vectors or {}))
 
     def cancel_evaluations(self) -> None:
-        """Drop the pending evaluations, because the run returns to a checkpoint."""
+        """Discard the background evaluations that are not reported yet, because the run rolls back to a checkpoint."""
         return
 
     def save(self, round: int) -> None:
-        """Write a checkpoint when one is due."""
+        """Write a checkpoint if the round is a multiple of `checkpoint.every`."""
         every = self.experiment.scenario.checkpoint and self.experiment.scenario.checkpoint.every
         if self.checkpoint is not None and every and round % every == 0:
             self.report_evaluations(wait=True)  # A resumed run would not evaluate these rounds again.
-            began = perf_counter()
+            start = perf_counter()
             self.checkpoint()
-            self.add_timings({"save_s": perf_counter() - began})
+            self.add_timings({"save_s": perf_counter() - start})
 
     @abstractmethod
     def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the arrays for params.npz by name, and the parameters that `params_sha256` covers."""
+        """Return the final model twice: as named arrays for params.npz, and as one array for computing its hash."""
 
     def check_failures(self, round: int, failures: Sequence[Failure]) -> None:
         """Raise an error if a client failed and the scenario has `on_client_error: fail`."""
@@ -352,24 +366,24 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         for name, value in seconds.items():
             self.seconds.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
 
-    def call_timed(self, phase: str, work: Callable[P, T], *given: P.args, **named: P.kwargs) -> T:
+    def call_timed(self, phase: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function, and add the time it takes to a phase of the current round."""
-        began = perf_counter()
-        done = work(*given, **named)
-        self.clock[phase] = self.clock.get(phase, 0.0) + perf_counter() - began
-        return done
+        start = perf_counter()
+        result = function(*args, **kwargs)
+        self.clock[phase] = self.clock.get(phase, 0.0) + perf_counter() - start
+        return result
 
     def phase_seconds(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
-        """Return the round's timings: its phases, the slowest host's training, the transfer, and idle time."""
-        clock, hosts = dict(self.clock), list(host_seconds.values())
+        """Return a round's timing metrics: each phase, the slowest worker's training, transfer, and idle time."""
+        timings, hosts = dict(self.clock), list(host_seconds.values())
         slowest = max(hosts, default=0.0)
-        clock["train_s"] = slowest
-        clock["ship_s"] = max(0.0, clock["collect_s"] - slowest)  # Two clocks may give a negative difference.
-        clock["reduce_s"] = clock["step_s"]
-        clock["idle_s"] = sum(slowest - host for host in hosts)
+        timings["train_s"] = slowest
+        timings["ship_s"] = max(0.0, timings["collect_s"] - slowest)  # Two clocks may give a negative difference.
+        timings["reduce_s"] = timings["step_s"]
+        timings["idle_s"] = sum(slowest - host for host in hosts)
         # This sums only the measured phases, because `train_s` and `ship_s` are parts of `collect_s`.
-        clock["round_s"] = sum(self.clock.values())
-        return clock
+        timings["round_s"] = sum(self.clock.values())
+        return timings
 
 
 AnyRounds = RoundLoop[Any, Any]
@@ -378,21 +392,21 @@ AnyRounds = RoundLoop[Any, Any]
 
 def build_failure_notice(run: str, round: int, failure: Failure) -> Notice:
     """Return the event that reports a failed client."""
-    last = _main_line(failure.text) or failure.kind
-    return Notice(run=run, round=round, kind=failure.kind, text=last, client=failure.client)
+    line = _extract_error_line(failure.text) or failure.kind
+    return Notice(run=run, round=round, kind=failure.kind, text=line, client=failure.client)
 
 
-def _main_line(text: str) -> str:
+def _extract_error_line(text: str) -> str:
     """Return the most useful line of an error: the line before its traceback, or else the last line."""
     lines = text.splitlines() or [""]
     return lines[0] if lines[1:] and lines[1].startswith("Traceback ") else lines[-1]
 
 
 def build_client_error(round: int, failures: Sequence[Failure]) -> Exception:
-    """Return the error that stops a run whose scenario has `on_client_error: fail`."""
+    """Build the exception that ends a run when a client fails and the scenario has `on_client_error: fail`."""
     first = failures[0]
     others = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
-    advice = "`on_client_error: drop` counts such clients as crashed and continues"
+    advice = "set `on_client_error: drop` to continue without failed clients"
     line, _, trace = first.text.partition("\n")
     if first.kind in ("non-finite", "shape"):
         return NonFiniteError(f"round {round}, client {first.client}{others}: {line}; {advice}")

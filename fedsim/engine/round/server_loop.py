@@ -1,4 +1,4 @@
-"""The training loop of a strategy with a server model."""
+"""The training loop for federated learning with a central server."""
 
 from __future__ import annotations
 
@@ -36,21 +36,24 @@ Evaluation = tuple[dict[str, float], float, Vectors]
 
 @dataclass(frozen=True)
 class TrainingState:
-    """The state of a run after a round: everything in a checkpoint except the clients' stored updates."""
+    """The state of a run with a server after a round: everything in a checkpoint except the clients' own state."""
 
     round: int
     server: ServerState
     totals: RunTotals = field(metadata={SAVED_AS: "ledger"})
-    shadows: Mapping[str, RuleState] = field(default_factory=dict)
+    compared_rule_states: Mapping[str, RuleState] = field(default_factory=dict, metadata={SAVED_AS: "shadows"})
+    """The states of the other aggregation rules that the bias/variance probe compares, by label."""
 
 
 @dataclass(kw_only=True)
 class ServerLoop(RoundLoop[TrainingState, RoundResult]):
-    """Trains one global model: the rule requests sums from the nodes and computes the update from them.
+    """The training loop with a central server, which aggregates the clients' updates into a global model.
 
     Parameters
     ----------
-    overlap : a thread in which the driver evaluates while the next round trains; None evaluates immediately.
+    strategy : chooses the participants and aggregates their updates.
+    evaluation_executor : a thread that evaluates the model while the next round trains. None evaluates immediately.
+    prober : measures the bias and variance of the updates, if the scenario asks for it.
     """
 
     strategy: Coordinator
@@ -59,7 +62,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     _evaluations: list[tuple[int, Future[Evaluation]]] = field(default_factory=list)
 
     def initial_progress(self) -> TrainingState:
-        """Return the state before round 1."""
+        """Return the state before round 1, with a newly initialized global model."""
         # If each of several models is initialized separately, this is the first model's number.
         number = (0,) if getattr(self.experiment.scenario.model, "per_node", False) else ()
         server = self.strategy.begin(self.experiment.trainer.create_initial_model(*number))
@@ -68,36 +71,45 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return TrainingState(0, server, totals, self.prober.start() if self.prober else {})
 
     def restore_strategy(self, progress: TrainingState) -> None:
-        """Restore the strategy's server state from the loop's state."""
+        """Give the strategy the saved global model, and the saved states of its aggregation rule and optimizer."""
         self.strategy.state = progress.server
 
     def probe(self, round: int) -> dict[str, float]:
-        """Measure the bias and variance of this round's update, if a probe is due."""
+        """Measure the bias and variance of the next model update if that is due, and return them as metrics."""
         if self.prober is None or round % self.prober.every:
             return {}
-        began = perf_counter()
-        server, shadows = self.progress.server, self.progress.shadows
-        found = self.prober.measure(
-            self.grid, server.params, round, server.rule, shadows, self._compute_rescaling(round), server.correction
+        start = perf_counter()
+        server, compared_rule_states = self.progress.server, self.progress.compared_rule_states
+        result = self.prober.measure(
+            self.grid,
+            server.params,
+            round,
+            server.rule,
+            compared_rule_states,
+            self._compute_rescaling(round),
+            server.correction,
         )
         self.latest["probe"] = {
             "round": round,
-            **{tag: estimate.to_table() for tag, estimate in found.estimates.items()},
+            **{tag: estimate.to_table() for tag, estimate in result.estimates.items()},
         }
-        values = found.to_metrics()
+        values = result.to_metrics()
         if isinstance(self.environment, BufferedEnvironment):
             buffer = self.environment.cursor.move_to(round).cohort
             values["probe_delay"] = self.prober.measure_delay(self.grid, server, buffer)
-        return values | {"probe_s": perf_counter() - began}
+        return values | {"probe_s": perf_counter() - start}
 
     def audit(self, round: int) -> dict[str, float]:
-        """Recompute the means of the stored vectors. Return, by metric, the largest error of the running means."""
-        found: dict[str, float] = {}
+        """Measure how far the server's running means of the clients' stored vectors have drifted by rounding.
+
+        Each mean is recomputed from the clients' vectors. The result maps a metric name to the largest error.
+        """
+        drifts: dict[str, float] = {}
         for name, mean, weights in self.strategy.memory_means(self.progress.server, round):
             metric = "memory_drift" if name == DELTA else "control_drift"
             drift = float(np.linalg.norm(mean - self.grid.audit(weights, name)))
-            found[metric] = max(drift, found.get(metric, 0.0))
-        return found
+            drifts[metric] = max(drift, drifts.get(metric, 0.0))
+        return drifts
 
     def _compute_rescaling(self, round: int) -> Vector | None:
         """Return the per-client factors that rescale stored updates to a round's learning rate, or None if unused."""
@@ -105,31 +117,37 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return strategy.compute_rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
 
     def choose(self, round: int) -> Work:
-        """Select the participants and build the nodes' tasks."""
+        """Choose the clients that take part in a round, and build the training tasks for their nodes."""
         return self.strategy.choose(round, self.grid)
 
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[RoundResult]:
-        """Aggregate the replies and update the model. Raise an error for a failed client unless it may be dropped."""
+        """Aggregate the replies and update the global model. With `on_client_error: fail`, a failed client raises."""
         outcome = self.call_timed("step_s", self.strategy.step, round, replies.replies)
         self.check_failures(round, outcome.failures)
         return CompletedRound(self.environment.compute_attendance(round), outcome, replies.host_seconds)
 
     def advance(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
-        """Advance the server state, the run's totals and the probed strategies. Return the round's metrics."""
+        """Update the training state and the run's statistics with a completed round, and return the round's metrics."""
         server, outcome, attendance = self.strategy.state, completed.outcome, completed.attendance
         assert server is not None
         rule, population = self.experiment.scenario.strategy, self.experiment.population
         # `scalars` is empty if the clients sent vectors.
-        scalars = [pair for one in outcome.replies for pair in zip(one.clients.tolist(), one.scalars, strict=False)]
+        scalars = [
+            pair for reply in outcome.replies for pair in zip(reply.clients.tolist(), reply.scalars, strict=False)
+        ]
         if scalars:
             self.csv.scalars.add(round, scalars)
-        sent = compute_traffic(outcome, attendance, self.experiment.adapters, self.progress.totals.missed)
-        totals = self.progress.totals.add_round(outcome, attendance, sent)
-        shadows = self.prober.advance_shadows(self.progress.shadows, outcome.cohort) if self.prober else {}
-        self._progress = TrainingState(round, server, totals, shadows)
+        traffic = compute_traffic(
+            outcome, attendance, self.experiment.adapters, self.progress.totals.unfetched_base_rank
+        )
+        totals = self.progress.totals.add_round(outcome, attendance, traffic)
+        compared_rule_states = (
+            self.prober.advance_shadows(self.progress.compared_rule_states, outcome.cohort) if self.prober else {}
+        )
+        self._progress = TrainingState(round, server, totals, compared_rule_states)
         # In params (d + b,) the buffers follow the parameters. Norms exclude them.
         values = round_metrics(
-            outcome, totals, sent, attendance, rule, population, server.params[: self.experiment.trainer.layout.size]
+            outcome, totals, traffic, attendance, rule, population, server.params[: self.experiment.trainer.layout.size]
         )
         if server.in_flight is not None:
             values["model_versions"] = float(len(server.in_flight.versions))
@@ -138,36 +156,49 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return {**values, **self.phase_seconds(completed.host_seconds), **audited}
 
     def with_models(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
-        """Add the global model after the round and the rule's update, for custom metrics."""
+        """Add the new global model and the server's update to the round information that custom metrics receive."""
         params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return replace(round, params=params, update=completed.outcome.update)
 
     def vectors(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, npt.NDArray[Any]]:
-        """Return the per-client vectors of the run's totals, and the rule's other diagnostic vectors."""
+        """Return the metrics that have one value per client, from the run's statistics and the aggregation rule."""
         totals = self.progress.totals
         if totals.staleness is not None:
             self.latest["staleness"] = summarize_staleness(totals.staleness)
-        own = {name: vector for name, vector in completed.outcome.diagnostics.vectors.items() if name not in ADDED_UP}
-        return own | totals.build_client_vectors(self.experiment.scenario.strategy, self.experiment.population, round)
+        rule_vectors = {
+            name: vector for name, vector in completed.outcome.diagnostics.vectors.items() if name not in ADDED_UP
+        }
+        return rule_vectors | totals.build_client_vectors(
+            self.experiment.scenario.strategy, self.experiment.population, round
+        )
 
     def is_finite(self) -> bool:
-        """Return whether the global model is finite."""
+        """Return whether the global model is free of NaN and infinity."""
         return bool(np.isfinite(self.progress.server.params).all())
 
     def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the model by tensor name and as a vector. With clusters, add each cluster's model to their mean."""
+        """Return the final global model twice: as named arrays for params.npz, and as one array for computing its hash.
+
+        In clustered FL, the arrays hold the mean model, each cluster's model, and the cluster of each client.
+        """
         params, models = self.progress.server.params, self.strategy.models(self.progress.server)
-        named = self.experiment.trainer.to_state_dict
+        to_state_dict = self.experiment.trainer.to_state_dict
         if len(models) == 1:
-            return named(params), params
-        each = {f"cluster.{k}.{name}": one for k, (own, _) in enumerate(models) for name, one in named(own).items()}
-        of = np.zeros(self.experiment.population.num_clients, np.int64)
+            return to_state_dict(params), params
+        cluster_tensors = {
+            f"cluster.{k}.{name}": tensor
+            for k, (model, _) in enumerate(models)
+            for name, tensor in to_state_dict(model).items()
+        }
+        cluster_of_client = np.zeros(self.experiment.population.num_clients, np.int64)
         for number, (_, members) in enumerate(models):
-            of[members] = number
-        return {**named(params), **each, "cluster": of}, np.stack([own for own, _ in models])  # the last one is (K, d)
+            cluster_of_client[members] = number
+        return {**to_state_dict(params), **cluster_tensors, "cluster": cluster_of_client}, np.stack(
+            [model for model, _ in models]
+        )
 
     def cancel_evaluations(self) -> None:
-        """Drop the pending evaluations, because the run returns to a checkpoint."""
+        """Discard the background evaluations that are not reported yet, because the run rolls back to a checkpoint."""
         for _, future in self._evaluations:
             future.cancel()  # One that has started continues, and its result is ignored.
         self._evaluations.clear()
@@ -181,41 +212,44 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return PersonalEvaluation(self.experiment, self.grid)
 
     def evaluate(self, round: int) -> None:
-        """Evaluate the server's models: on the hosts, in the background thread, or immediately in this thread."""
+        """Evaluate the server's models after a round: on the workers, in a background thread, or in this thread."""
         # The models are taken now, because the next round changes the state while the thread evaluates.
         evaluator, complete = self.experiment.evaluator, self.experiment.trainer.complete
         models = [(complete(params), members) for params, members in self.strategy.models(self.progress.server)]
         per_client, scenario, population = self.experiment.judge, self.experiment.scenario, self.experiment.population
-        awaited = bool(self.callbacks) or (scenario.stop is not None and scenario.stop.metric is not None)
-        hidden = self.overlap is not None and 0 < round < scenario.rounds and not awaited
-        run = self._host_evaluation.run if self._host_evaluation.is_used(hidden=hidden) else None
+        can_overlap = self.overlap is not None and 0 < round < scenario.rounds and not self._can_evaluation_stop_run
+        run = self._host_evaluation.run if self._host_evaluation.is_used(hidden=can_overlap) else None
 
         if round == 0 and (text := self._personal_evaluation.explain_global_model()):
             self.emit(Notice(run=self.run, round=0, kind="evaluation", text=text))
         # The clients' state changes in the next round too, so the nodes evaluate now.
-        asked, last_rounds = perf_counter(), self.progress.totals.last_seen
+        personal_start, last_rounds = perf_counter(), self.progress.totals.last_seen
         from_nodes = self._personal_evaluation.collect(self.strategy.models(self.progress.server), round)
-        waited = perf_counter() - asked
+        personal_seconds = perf_counter() - personal_start
 
-        def work() -> Evaluation:
-            began, vectors = perf_counter(), {}
-            found = evaluate_models(evaluator, population, models, run)
+        def run_evaluation() -> Evaluation:
+            start, vectors = perf_counter(), {}
+            metrics = evaluate_models(evaluator, population, models, run)
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, last_rounds, from_nodes)
-                found, vectors = found | statistics, scores.to_vectors()
-            return found | privacy.epsilon_spent(scenario, population, round), waited + perf_counter() - began, vectors
+                metrics, vectors = metrics | statistics, scores.to_vectors()
+            return (
+                metrics | privacy.epsilon_spent(scenario, population, round),
+                personal_seconds + perf_counter() - start,
+                vectors,
+            )
 
         if self.overlap is not None and run is None:
-            self._evaluations.append((round, self.overlap.submit(work)))
+            self._evaluations.append((round, self.overlap.submit(run_evaluation)))
             return
         self.report_evaluations(wait=True)  # The background thread uses the same evaluator.
-        done: Future[Evaluation] = Future()
-        done.set_result(work())
-        self._evaluations.append((round, done))
+        future: Future[Evaluation] = Future()
+        future.set_result(run_evaluation())
+        self._evaluations.append((round, future))
         self.report_evaluations(wait=True)
 
     def report_evaluations(self, *, wait: bool) -> None:
-        """Report the finished evaluations in the order of their rounds."""
+        """Report the background evaluations that have finished, in round order. With `wait`, wait for all of them."""
         while self._evaluations and (wait or self._evaluations[0][1].done()):
             round, future = self._evaluations[0]
             evaluation = future.result()  # A signal can interrupt the wait, so the entry is removed afterward.

@@ -1,4 +1,4 @@
-"""Runs as generators that pause while their clients train.
+"""Run a simulation as a generator that pauses while its clients train, so that several runs can train together.
 
 A run yields a `PendingRound` and continues when it is sent the replies. `run_to_end` drives a single run. A study can
 drive many runs at once, and train all their clients in one batch.
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, eq=False)
 class PendingRound:
-    """A round that waits for the replies to the work it sent over its grid."""
+    """A round that has sent its training tasks to a back end (`grid`), and is waiting for the clients' replies."""
 
     grid: NodeGrid
     sent: SentWork
@@ -28,21 +28,24 @@ Suspendable = Generator[PendingRound, "CollectedReplies", T]
 """A run, or a part of one, as a generator: it yields pending rounds, receives their replies, and returns a result."""
 
 
-def run_to_end(play: Suspendable[T]) -> T:
-    """Drive one run to its end and return its result. An error while collecting replies is raised inside the run."""
+def run_to_end(run: Suspendable[T]) -> T:
+    """Run a simulation generator to its end, collecting the clients' replies for each round, and return its result.
+
+    An error while collecting replies is raised inside the generator, so that the run can save its state.
+    """
     try:
-        wanted = next(play)
+        pending = next(run)
         while True:
             try:
-                collected = wanted.grid.collect(wanted.sent)
+                collected = pending.grid.collect(pending.sent)
             except BaseException as error:  # The run saves its state and cleans up.
-                wanted = play.throw(error)
+                pending = run.throw(error)
             else:
-                wanted = play.send(collected)
+                pending = run.send(collected)
     except StopIteration as end:
-        found: T = end.value
-        return found
+        result: T = end.value
+        return result
     except KeyboardInterrupt as stop:
         # The interrupt may have arrived while the run was paused. A run that has already ended re-raises it unchanged.
-        play.throw(stop)
+        run.throw(stop)
         raise

@@ -1,1 +1,1 @@
-"""The life cycle of a run: its folder, its session, and how it is resumed."""
+"""The life cycle of a run: create its folder, start its workers, write its results, and resume it."""

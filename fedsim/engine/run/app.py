@@ -39,9 +39,11 @@ COLUMNS = ("cohort_size", "empty_round", "num_invited", "num_crashed", "train_lo
 
 
 def process_of(participation: str, num_nodes: int, seed: int) -> tuple[Scenario, Process]:
-    """Parse a participation setting such as `{kind: bernoulli, probabilities: 0.5}`, and return its process.
+    """Parse a participation setting such as `{kind: bernoulli, probabilities: 0.5}` for a Flower app.
 
-    The result also has the placeholder scenario that was used to validate the setting.
+    Returns
+    -------
+    A placeholder scenario that holds the validated setting, and the process that samples the available nodes.
 
     Raises
     ------
@@ -60,7 +62,7 @@ def process_of(participation: str, num_nodes: int, seed: int) -> tuple[Scenario,
 
 @dataclass
 class _AppRecorder:
-    """Records the rounds of an app while it runs."""
+    """Writes the metrics of a running Flower app to rounds.csv and to the database, round by round."""
 
     run: str
     csv: RoundsCsv
@@ -68,7 +70,7 @@ class _AppRecorder:
     schedule: ScheduleHash
     rounds: int = 0
     final: dict[str, float] = field(default_factory=dict)
-    began: float = field(default_factory=time.perf_counter)
+    round_start: float = field(default_factory=time.perf_counter)
     seconds: list[float] = field(default_factory=list)
 
     def record_round(self, observed: ObservedRound) -> None:
@@ -95,8 +97,8 @@ class _AppRecorder:
         values |= {} if loss is None else {"train_loss": loss}
         values |= {f"client.{name}": number for name, number in client.items()}
         now = time.perf_counter()
-        self.seconds.append(now - self.began)
-        self.began = now
+        self.seconds.append(now - self.round_start)
+        self.round_start = now
         metrics = evaluation_metrics(observed)
         self.csv.add(observed.round, values | {name: metrics[name] for name in COLUMNS if name in metrics})
         self.recorder.emit(
@@ -115,10 +117,12 @@ class _AppRecorder:
 
 
 def evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
-    """Return the app's evaluation metrics. Well-known names, such as `accuracy`, also appear under fedsim's names."""
+    """Return the evaluation metrics of a Flower app's round. `accuracy` and `loss` also get the prefix `test_`."""
     reported = observed.metrics
-    found = {METRIC_NAMES[name]: number for name, number in reported.get("server", {}).items() if name in METRIC_NAMES}
-    return found | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in reported.get(kind, {}).items()}
+    metrics = {
+        METRIC_NAMES[name]: number for name, number in reported.get("server", {}).items() if name in METRIC_NAMES
+    }
+    return metrics | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in reported.get(kind, {}).items()}
 
 
 def record_app(
@@ -181,10 +185,10 @@ def _run_and_record(
         settings, indent=1, default=str
     )
     atomic_write(folder.path / SCENARIO, f"{text}\n".encode())
-    given = (app.config.get(name) for name in ROUNDS_NAMES)
-    expected = next((count for count in given if isinstance(count, int) and count > 0), 1)
+    candidates = (app.config.get(name) for name in ROUNDS_NAMES)
+    expected = next((count for count in candidates if isinstance(count, int) and count > 0), 1)
     recorder = Recorder([DatabaseSink(store, folder.path / SPOOL)])
-    about: dict[str, Any] = {
+    identity: dict[str, Any] = {
         "run": run,
         "name": app.folder.name,
         "strategy": "flower-app",
@@ -192,7 +196,7 @@ def _run_and_record(
     }
     recorder.emit(
         RunStarted(
-            **about,
+            **identity,
             num_clients=num_nodes,
             rounds=expected,
             scenario=text,
@@ -206,27 +210,29 @@ def _run_and_record(
     error: BaseException | None = None
     with RoundsCsv(folder.path / ROUNDS, columns(COLUMNS)) as csv:
         app_recorder = _AppRecorder(run, csv, recorder, ScheduleHash(num_nodes))
-        world = AppParticipation(process, app_recorder.record_round)
+        app_participation = AppParticipation(process, app_recorder.record_round)
         try:
-            seconds = run_app(app, num_nodes, hosts=hosts, address=address, seed=int(settings["seed"]), world=world)
+            seconds = run_app(
+                app, num_nodes, hosts=hosts, address=address, seed=int(settings["seed"]), world=app_participation
+            )
             status = "completed"
         except KeyboardInterrupt as stop:
             status, error = "interrupted", stop
         except Exception as failure:  # The user's ServerApp may raise anything.
             error = failure
-        world.close()  # This records the last round, which has no successor to end it.
-    flat = b"".join(np.ascontiguousarray(values).tobytes() for values in world.params.values())
-    if world.params:
-        folder.write_params(world.params)
+        app_participation.close()  # This records the last round, which has no successor to end it.
+    params_bytes = b"".join(np.ascontiguousarray(values).tobytes() for values in app_participation.params.values())
+    if app_participation.params:
+        folder.write_params(app_participation.params)
     summary = {
-        **about,
+        **identity,
         "status": status,
         "reason": None if error is None else str(error),
         "clients": num_nodes,
         "rounds": app_recorder.rounds,
         "scenario_hash": hash,
         "schedule_hash": app_recorder.schedule.hexdigest(),
-        "params_sha256": sha256(flat).hexdigest() if world.params else None,
+        "params_sha256": sha256(params_bytes).hexdigest() if app_participation.params else None,
         "final": app_recorder.final,
         "timing": summarize_timing({"round_s": app_recorder.seconds}, 0.0),
         "peak_rss_bytes": peak_rss_bytes(),

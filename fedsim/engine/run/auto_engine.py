@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-import threading
 from dataclasses import replace
 
 import numpy as np
 
 from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.experiment.assembly import in_main_thread
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import Auto, Processes, Ray, Serial
 from fedsim.scenario.sections import as_serial
 from fedsim.system.portable import count_usable_cores
 
 START_S = 3.0
-"""The approximate time to start the host processes, in seconds."""
+"""The approximate time to start the worker processes, in seconds."""
 ROUND_S = 0.001
-"""The approximate time for one round's messages to and from the hosts."""
+"""The approximate time to send one round's messages to and from the worker processes, in seconds."""
 STEP_S = 15e-6
 """The approximate overhead in seconds of one client's local step, when clients train in one batched operation."""
 ALONE_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "custom": 4e-4}
 """The overhead in seconds of one local step, for the kernels that train one client at a time."""
 APP_S = 0.05
-"""The minimum time that a ClientApp takes per client, because it loads its own data."""
+"""The minimum seconds that a Flower ClientApp takes per client and round, because it loads its own data."""
 FLOPS = 5e9
 """The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
 PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
@@ -31,7 +31,7 @@ PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
 
 
 def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
-    """Return the engine to use and a line that explains the choice."""
+    """Choose where the clients train for `engine.kind: auto`. Return the engine and a line that explains the choice."""
     nodes = experiment.num_nodes
     if asked.on_ray is not None:
         ray = replace(asked.on_ray, nodes=nodes)
@@ -42,42 +42,42 @@ def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Process
     unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", count_usable_cores())
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
     serial = replace(as_serial(asked), nodes=nodes)
-    several = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
+    processes = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
     if experiment.scenario.client.timeout_s is not None and not in_main_thread():
-        return several, f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread"
+        return (
+            processes,
+            f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread",
+        )
     if hosts == 1:
         only = unit if units == 1 else "node" if nodes == 1 else "host"
         return serial, f"serial: there is only one {only}, so more processes would not help"
     if on_gpu:
-        return several, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
-    work = estimate_training_seconds(experiment)
-    start = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else START_S
-    saved = work * (1 - 1 / hosts) - start - ROUND_S * experiment.scenario.rounds
-    about = f"about {work:.0f} s of training on one core" if work >= 1 else "less than a second of training"
-    if saved > 0:
-        return several, f"processes x {hosts}: {about}; {{kind: serial}} is one process, {{kind: ray}} a cluster"
-    return serial, f"serial: {about}; {{kind: processes}} would start {hosts} hosts, {{kind: ray}} is a cluster"
+        return processes, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
+    training_s = estimate_training_seconds(experiment)
+    startup_s = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else START_S
+    saved_s = training_s * (1 - 1 / hosts) - startup_s - ROUND_S * experiment.scenario.rounds
+    estimate = (
+        f"about {training_s:.0f} s of training on one core" if training_s >= 1 else "less than a second of training"
+    )
+    if saved_s > 0:
+        return processes, f"processes x {hosts}: {estimate}; use {{kind: serial}} for one process"
+    return serial, f"serial: {estimate}; use {{kind: processes}} for {hosts} worker processes"
 
 
 def estimate_training_seconds(experiment: Experiment) -> float:
     """Estimate the seconds that a run's training takes on one core, to within a factor of about three."""
     scenario, data = experiment.scenario, experiment.data
-    present = experiment.process.probabilities
-    share = np.full(data.num_clients, 0.5) if present is None else present  # If p_i is unknown, assume 0.5.
+    probabilities = experiment.process.probabilities
+    share = np.full(data.num_clients, 0.5) if probabilities is None else probabilities  # If p_i is unknown, assume 0.5.
     if scenario.buffered is not None:
         share = np.full(data.num_clients, (scenario.buffered.buffer or 1) / data.num_clients)
     examples = experiment.trainer.predict_cost(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.step_examples))
     speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else FLOPS
-    each = (
+    seconds_per_client = (
         steps * ALONE_S.get(experiment.trainer.plan.kernel, STEP_S)
         # One forward pass, and a backward pass that costs about twice as much.
         + examples * 3 * experiment.trainer.example_flops / speed
     )
-    visit = 0.0 if scenario.client.app is None else APP_S
-    return float(scenario.rounds * (share * (each + visit)).sum())
-
-
-def in_main_thread() -> bool:
-    """Return whether this is the main thread, the only one that a timer can interrupt."""
-    return threading.current_thread() is threading.main_thread()
+    app_overhead_s = 0.0 if scenario.client.app is None else APP_S
+    return float(scenario.rounds * (share * (seconds_per_client + app_overhead_s)).sum())

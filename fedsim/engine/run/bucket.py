@@ -1,4 +1,4 @@
-"""Keep everything that a resume needs beside the checkpoints in a bucket, and rebuild a run folder from there.
+"""Back up a run's files beside its checkpoints in remote storage (a bucket), to resume the run on another machine.
 
     <checkpoint.path>/
         <run id>/round-00000020/
@@ -18,7 +18,6 @@ import shutil
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from hashlib import file_digest
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -27,7 +26,7 @@ from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import TREE, HashedInput, place_of, resolve_local_path
-from fedsim.engine.checkpoint.local import list_checkpoints
+from fedsim.engine.checkpoint.local import hash_file, list_checkpoints
 from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, FolderNote
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
@@ -40,16 +39,19 @@ RUN_FILES = (SCENARIO, NOTE, ROUNDS, SCALARS)
 
 
 def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[HashedInput]) -> None:
-    """Add the files of the run folder to a checkpoint, and upload the input files that the bucket lacks."""
-    shared = checkpoint.parent.parent / INPUTS
-    inputs = [one for one in inputs if one.is_copied]
-    stored = set(shared.list_names("file")) if inputs else set()
-    for one in inputs:
+    """Upload a run's scenario, metadata and metrics to a remote checkpoint, with any input files not yet uploaded."""
+    inputs_url = checkpoint.parent.parent / INPUTS
+    inputs = [input_file for input_file in inputs if input_file.is_copied]
+    stored = set(inputs_url.list_names("file")) if inputs else set()
+    for input_file in inputs:
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.
-        if one.sha256 not in stored and _hash_file(resolve_local_path(one.path)) == one.sha256:
-            shared.put(Path(resolve_local_path(one.path)), one.sha256)
-            stored.add(one.sha256)
-    index = {"home": str(place_of("~")), "files": {one.path: one.sha256 for one in inputs}}
+        if (
+            input_file.sha256 not in stored
+            and _hash_if_readable(resolve_local_path(input_file.path)) == input_file.sha256
+        ):
+            inputs_url.put(Path(resolve_local_path(input_file.path)), input_file.sha256)
+            stored.add(input_file.sha256)
+    index = {"home": str(place_of("~")), "files": {input_file.path: input_file.sha256 for input_file in inputs}}
     with TemporaryDirectory(prefix="fedsim-") as name, reporting_disk_errors(Path(name)):
         with ZipFile(Path(name, ARCHIVE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
             archive.writestr(INDEX, json.dumps(index))
@@ -60,7 +62,7 @@ def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[H
 
 
 def run_folder_of(source: str, out: str | os.PathLike[str] | None = None) -> Path:
-    """Return the run folder to resume: `source` itself, or if that is a URL, the result of `download_run`."""
+    """Return the local folder of the run to resume. If `source` is the URL of its checkpoints, download it first."""
     if is_url(source):
         return download_run(source, out)
     if out is not None:
@@ -84,7 +86,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     DiskError : the store cannot be reached, or the folder cannot be written.
     """
     run = _find_run(CheckpointURL(url.rstrip("/")).check())
-    checkpoint, files = _newest_archive(run)
+    checkpoint, files = _read_newest_archive(run)
     folder = check_path(place_of(out or Path("runs", run.name)), "--out").absolute()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         with suppress(*NOTE_ERRORS):
@@ -92,48 +94,50 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
             if FolderNote.read(folder).run == run.name and count_complete_rounds(folder / ROUNDS) >= saved_round:
                 return folder
         raise ScenarioError(f"--out {folder}: holds other files or an older state of the run; choose an empty folder")
-    index, note = json.loads(files.pop(INDEX)), json.loads(files[NOTE])
+    index, metadata = json.loads(files.pop(INDEX)), json.loads(files[NOTE])
     # Relative output paths, such as `metrics.store`, now start in the current working folder.
-    note |= {"began": [os.getcwd(), str(folder)], "folder": str(folder)}
-    moves: list[tuple[str, Any]] = []
-    if note["scenario"]["checkpoint"]["path"].rstrip("/") != run.parent.url:  # the checkpoints were copied
-        note["scenario"]["checkpoint"]["path"] = run.parent.url
-        moves.append(("checkpoint.path", run.parent.url))
-    with atomic_folder(folder) as new:
-        for name, content in (files | {NOTE: json.dumps(note, indent=1).encode()}).items():
-            (new / name).write_bytes(content)
-        if any(_hash_file(path) != digest for path, digest in index["files"].items()):
-            _download_inputs(run.parent / INPUTS, index["files"], new / INPUTS)
-            _place_under_root(new / INPUTS, note["scenario"]["folder"]).mkdir(parents=True, exist_ok=True)
-            moves += _build_input_overrides(note, index["home"], folder / INPUTS)
+    metadata |= {"began": [os.getcwd(), str(folder)], "folder": str(folder)}
+    overrides: list[tuple[str, Any]] = []
+    if metadata["scenario"]["checkpoint"]["path"].rstrip("/") != run.parent.url:  # The checkpoints were copied.
+        metadata["scenario"]["checkpoint"]["path"] = run.parent.url
+        overrides.append(("checkpoint.path", run.parent.url))
+    with atomic_folder(folder) as staging:
+        for name, content in (files | {NOTE: json.dumps(metadata, indent=1).encode()}).items():
+            (staging / name).write_bytes(content)
+        if any(_hash_if_readable(path) != digest for path, digest in index["files"].items()):
+            _download_inputs(run.parent / INPUTS, index["files"], staging / INPUTS)
+            _map_path_under_root(staging / INPUTS, metadata["scenario"]["folder"]).mkdir(parents=True, exist_ok=True)
+            overrides += _build_input_overrides(metadata, index["home"], folder / INPUTS)
     try:
-        if moves:
+        if overrides:
             with accepting_stored_input():
-                atomic_write(folder / SCENARIO, dump(load(folder / SCENARIO, moves)).encode())
-    except BaseException:  # a folder whose scenario has the old paths would look complete to a second attempt
+                atomic_write(folder / SCENARIO, dump(load(folder / SCENARIO, overrides)).encode())
+    except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.
         shutil.rmtree(folder, ignore_errors=True)
         raise
     return folder
 
 
-def _find_run(place: CheckpointURL) -> CheckpointURL:
-    names = place.list_names()
+def _find_run(location: CheckpointURL) -> CheckpointURL:
+    names = location.list_names()
     if any(name.startswith("round-") for name in names):
-        return place
-    if place.name.startswith("round-"):
-        return place.parent
-    runs = [place / name for name in names if name != INPUTS and list_checkpoints(place / name)]
+        return location
+    if location.name.startswith("round-"):
+        return location.parent
+    runs = [location / name for name in names if name != INPUTS and list_checkpoints(location / name)]
     if not runs:
         raise NoCheckpointError(
-            f"{place}: contains no checkpoint; pass the location that the run's checkpoint.path names"
+            f"{location}: contains no checkpoint; pass the location that the run's checkpoint.path names"
         )
     if len(runs) > 1:
-        raise ScenarioError("\n  ".join([f"{place}: holds {len(runs)} runs; pass one of these URLs:", *map(str, runs)]))
+        raise ScenarioError(
+            "\n  ".join([f"{location}: holds {len(runs)} runs; pass one of these URLs:", *map(str, runs)])
+        )
     return runs[0]
 
 
-def _newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]]:
-    """Return the newest checkpoint with an intact archive, and the archive's files."""
+def _read_newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]]:
+    """Return the newest remote checkpoint that has an intact run.zip, and the files in that archive by name."""
     for checkpoint in reversed(list_checkpoints(run)):
         assert isinstance(checkpoint, CheckpointURL)
         if not checkpoint.has_file(ARCHIVE):
@@ -141,50 +145,53 @@ def _newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]
         with TemporaryDirectory(prefix="fedsim-") as name, suppress(BadZipFile, zlib.error, EOFError, KeyError):
             checkpoint.get(ARCHIVE, Path(name, ARCHIVE))
             with ZipFile(Path(name, ARCHIVE)) as archive:
-                wanted = [file for file in (INDEX, *RUN_FILES) if file != SCALARS or file in archive.namelist()]
-                return checkpoint, {file: archive.read(file) for file in wanted}
+                names = [file for file in (INDEX, *RUN_FILES) if file != SCALARS or file in archive.namelist()]
+                return checkpoint, {file: archive.read(file) for file in names}
     raise NoCheckpointError(
         f"{run}: no complete checkpoint has an intact {ARCHIVE} (fedsim 0.2 and earlier did not write one); "
         "resume from the run's folder instead"
     )
 
 
-def _download_inputs(shared: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
-    """Write each input file below `root`, under its original absolute path."""
+def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
+    """Download a run's input files into the folder `root`, where each gets its original absolute path as a subpath."""
     for path, digest in files.items():
-        copy = _place_under_root(root, path)
+        copy = _map_path_under_root(root, path)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        if _hash_file(path) == digest:
+        if _hash_if_readable(path) == digest:
             shutil.copyfile(path, copy)
-        elif shared.has_file(digest):
-            shared.get(digest, copy)
-        if _hash_file(copy) != digest:
-            raise NoCheckpointError(f"{shared / digest}: is missing or damaged; put the input file {path} back")
+        elif inputs_url.has_file(digest):
+            inputs_url.get(digest, copy)
+        if _hash_if_readable(copy) != digest:
+            raise NoCheckpointError(f"{inputs_url / digest}: is missing or damaged; put the input file {path} back")
 
 
-def _build_input_overrides(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
+def _build_input_overrides(metadata: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
     """Yield the scenario overrides that make the paths of uploaded inputs point below `root`.
 
     Folders of images and of models are not uploaded. They keep their place, so their paths become absolute.
     """
-    yield "folder", str(_place_under_root(root, note["scenario"]["folder"]))
-    trees = {tuple(one["key"]): one["path"] for one in note["inputs"] if one["role"].endswith(TREE)}
-    yield from ((".".join(key), path) for key, path in trees.items())
-    for key in {tuple(one["key"]) for one in note["inputs"]} - trees.keys():
+    yield "folder", str(_map_path_under_root(root, metadata["scenario"]["folder"]))
+    folder_inputs = {
+        tuple(input_file["key"]): input_file["path"]
+        for input_file in metadata["inputs"]
+        if input_file["role"].endswith(TREE)
+    }
+    yield from ((".".join(key), path) for key, path in folder_inputs.items())
+    for key in {tuple(input_file["key"]) for input_file in metadata["inputs"]} - folder_inputs.keys():
         with suppress(KeyError, IndexError):
-            section, name = holder(note["scenario"], key)
+            section, name = holder(metadata["scenario"], key)
             path = section[name]
             if isinstance(path, str) and path.startswith(("/", "~/")):
-                yield ".".join(key), str(_place_under_root(root, home + path[1:] if path[0] == "~" else path))
+                yield ".".join(key), str(_map_path_under_root(root, home + path[1:] if path[0] == "~" else path))
 
 
-def _place_under_root(root: Path, path: str) -> Path:
+def _map_path_under_root(root: Path, path: str) -> Path:
     return root / os.path.abspath(path).lstrip("/")
 
 
-def _hash_file(path: str | Path) -> str | None:
+def _hash_if_readable(path: str | Path) -> str | None:
     try:
-        with open(path, "rb") as file:
-            return file_digest(file, "sha256").hexdigest()
+        return hash_file(path)
     except OSError:
         return None

@@ -1,4 +1,4 @@
-"""Estimate the space for the clients' stored updates, and reject a run that cannot fit before it trains."""
+"""Estimate the RAM or disk space that the clients' state needs, and reject a run that does not fit before it trains."""
 
 from __future__ import annotations
 
@@ -21,22 +21,23 @@ if TYPE_CHECKING:
     from fedsim.backends.ray.hosts import Machine
 
 HEADROOM = 0.9
-"""The fraction of the free space that stored updates may take."""
+"""The largest fraction of the free RAM or disk space that the clients' state may take."""
 CLUSTER_RAM = "cluster ram"
-"""The storage tier for stored updates in the RAM of a cluster's machines, as opposed to the driver's RAM."""
+"""The storage location of client state that is in the RAM of a cluster's machines, not in this machine's RAM."""
 
 
 @dataclass(frozen=True)
 class MemoryNeed:
-    """The space needed for per-client state.
+    """An estimate of the RAM or disk space that the clients' state, such as their stored updates, will need.
 
     Attributes
     ----------
-    clients : the expected number of clients that have state.
-    each : bytes per client.
+    num_clients : the expected number of clients that have state.
+    bytes_per_client : the size of one client's state.
     tier : where the state is stored: "ram", "disk" or `CLUSTER_RAM`.
-    free : free bytes in that place. None on a cluster, where this is known only after the hosts have started.
-    by_node : the expected number of clients with state on each node.
+    free_bytes : the free space there. None on a cluster, where this is known only after the workers have started.
+    label : what the state consists of, for messages.
+    clients_per_node : the expected number of clients with state on each node.
     """
 
     clients: int
@@ -48,7 +49,7 @@ class MemoryNeed:
 
     @property
     def total(self) -> int:
-        """Bytes for all clients."""
+        """The size of the state of all clients together, in bytes."""
         return self.clients * self.each
 
     def __str__(self) -> str:
@@ -69,22 +70,22 @@ def format_bytes(count: float) -> str:
 
 
 def estimate_client_state(experiment: Experiment, folder: Path) -> MemoryNeed | None:
-    """Return the space needed for per-client state, or None if there is none. Only clients that take part count."""
+    """Estimate the space for the state of the clients that will take part in a run. Return None if they keep none."""
     scenario, count = experiment.scenario, experiment.population.num_clients
-    seen = np.ones(count)
+    ever_seen = np.ones(count)
     if isinstance(scenario.strategy, PeerRule):
         # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
-        what, tier, each = "client models", "ram", 3 * 4 * experiment.trainer.layout.total
+        label, tier, bytes_per_client = "client models", "ram", 3 * 4 * experiment.trainer.layout.total
     elif experiment.memories or experiment.state_size:
-        what, tier = "client memories", scenario.memory.tier
-        each = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
-        each += row_bytes(experiment.state_size, "float32")
+        label, tier = "client memories", scenario.memory.tier
+        bytes_per_client = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
+        bytes_per_client += row_bytes(experiment.state_size, "float32")
         offline = scenario.personal is not None and scenario.personal.trains_offline
-        offline = offline or any(half.trains_offline for half in experiment.halves)
+        offline = offline or any(hooks.trains_offline for hooks in experiment.halves)
         if experiment.population.probabilities is not None and not offline:
-            seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
+            ever_seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
         elif (server := scenario.buffered) is not None and server.is_simulated:
-            seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
+            ever_seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
     else:
         return None
     engine = scenario.engine.on_ray if isinstance(scenario.engine, Auto) else scenario.engine
@@ -95,51 +96,56 @@ def estimate_client_state(experiment: Experiment, folder: Path) -> MemoryNeed | 
         tier, free = CLUSTER_RAM, None
     else:
         free = free_ram()
-    by_node = np.bincount(np.arange(count) % experiment.num_nodes, seen, experiment.num_nodes)
-    return MemoryNeed(min(count, int(np.ceil(seen.sum()))), each, tier, free, what, tuple(by_node.tolist()))
+    by_node = np.bincount(np.arange(count) % experiment.num_nodes, ever_seen, experiment.num_nodes)
+    return MemoryNeed(
+        min(count, int(np.ceil(ever_seen.sum()))), bytes_per_client, tier, free, label, tuple(by_node.tolist())
+    )
 
 
-def estimate_footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]:
-    """Estimate the memory use of a one-process run in bytes, keyed by object `id` because runs may share data."""
+def estimate_footprint(experiment: Experiment, estimate: MemoryNeed | None) -> dict[int, int]:
+    """Estimate the bytes of RAM that a single-process run needs for its data and for its other objects.
+
+    The result is keyed by the `id` of the object that holds the memory, so that data shared by runs counts once.
+    """
     trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
     # A new stored update exists for a moment beside the one that it replaces.
-    memories = 2 * need.total if need is not None and need.tier == "ram" else 0
+    memories = 2 * estimate.total if estimate is not None and estimate.tier == "ram" else 0
     # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.
     vectors = 3 * nodes + 8 + min(trainer.group, -(-data.num_clients // nodes))
-    own = memories + 8 * trainer.segments.whole.total * vectors
-    return {id(experiment): own, id(data): getattr(data, "nbytes", 0)}  # custom data may lack `nbytes`
+    run_bytes = memories + 8 * trainer.segments.whole.total * vectors
+    return {id(experiment): run_bytes, id(data): getattr(data, "nbytes", 0)}  # Custom data may lack `nbytes`.
 
 
 def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
-    """Check that the per-client state fits on this machine, and return the estimate. See also `check_machines`.
+    """Check that the clients' state fits in this machine's RAM or on its disk, and return the estimated size.
 
     Raises
     ------
     CapacityError : it does not fit. The message has the sizes and the settings that reduce them.
     """
-    need = estimate_client_state(experiment, folder)
-    if need is not None and need.free is not None and need.total > HEADROOM * need.free:
-        raise CapacityError(f"{need}: does not fit; {_suggest_remedies(experiment, need)} or fewer clients would help")
-    return need
+    estimate = estimate_client_state(experiment, folder)
+    if estimate is not None and estimate.free is not None and estimate.total > HEADROOM * estimate.free:
+        raise CapacityError(f"{estimate}: does not fit; use {_suggest_remedies(experiment, estimate)} or fewer clients")
+    return estimate
 
 
-def check_machines(experiment: Experiment, need: MemoryNeed, machines: Iterable[Machine]) -> None:
-    """Check that each machine of a cluster has the RAM for the clients of its nodes.
+def check_machines(experiment: Experiment, estimate: MemoryNeed, machines: Iterable[Machine]) -> None:
+    """Check that each machine of a cluster has enough RAM for the state of the clients that train on it.
 
     Raises
     ------
     CapacityError : a machine's share does not fit. The message names the machine.
     """
     for machine in machines:
-        clients = math.ceil(sum(need.by_node[node] for node in machine.nodes))
-        share = replace(need, clients=clients, tier=f"machine {machine.address}", free=machine.free_ram)
+        clients = math.ceil(sum(estimate.by_node[node] for node in machine.nodes))
+        share = replace(estimate, clients=clients, tier=f"machine {machine.address}", free=machine.free_ram)
         if share.total > HEADROOM * machine.free_ram:
-            remedies = f"more `engine.hosts` on more machines, {_suggest_remedies(experiment, need)}"
-            raise CapacityError(f"{share}: does not fit; {remedies} or fewer clients would help")
+            remedies = f"more `engine.hosts` on more machines, {_suggest_remedies(experiment, estimate)}"
+            raise CapacityError(f"{share}: does not fit; use {remedies} or fewer clients")
 
 
-def _suggest_remedies(experiment: Experiment, need: MemoryNeed) -> str:
+def _suggest_remedies(experiment: Experiment, estimate: MemoryNeed) -> str:
     if not experiment.memories:
-        on_disk = "`memory: {tier: disk}`, " if experiment.state_size and need.tier != "disk" else ""
+        on_disk = "`memory: {tier: disk}`, " if experiment.state_size and estimate.tier != "disk" else ""
         return f"{on_disk}a smaller model"
-    return ("" if need.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"
+    return ("" if estimate.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

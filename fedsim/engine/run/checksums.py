@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from hashlib import file_digest
 from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.engine.checkpoint import local as checkpoint
+from fedsim.engine.checkpoint.local import FOLDER, hash_file
 from fedsim.engine.run.folder import (
     ADAPTER,
     CLIENTS,
@@ -35,59 +34,63 @@ FILES = "files"
 def file_checksums(folder: Path) -> dict[str, str]:
     """Return the sha256 of the run's files by relative path. Logs and the summary itself are excluded."""
     names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, CLIENTS, PREPROCESSING)
-    found = [path for name in names if (path := folder / name).is_file()]
-    folders = (CODE, ADAPTER, MERGED, checkpoint.FOLDER)
-    found += sorted(path for name in folders for path in (folder / name).rglob("*") if path.is_file())
-    return {path.relative_to(folder).as_posix(): _hash_file(path) for path in found}
+    paths = [path for name in names if (path := folder / name).is_file()]
+    folders = (CODE, ADAPTER, MERGED, FOLDER)
+    paths += sorted(path for name in folders for path in (folder / name).rglob("*") if path.is_file())
+    return {path.relative_to(folder).as_posix(): hash_file(path) for path in paths}
 
 
 def has_rounds_csv_changed(folder: Path, summary: Mapping[str, Any]) -> bool:
     """Return whether rounds.csv has changed since the summary was written."""
-    sealed, rows = summary.get(FILES), folder / ROUNDS
-    known = sealed.get(ROUNDS) if isinstance(sealed, Mapping) else None
-    return known is not None and rows.is_file() and _hash_file(rows) != known
+    checksums, rows = summary.get(FILES), folder / ROUNDS
+    recorded = checksums.get(ROUNDS) if isinstance(checksums, Mapping) else None
+    return recorded is not None and rows.is_file() and hash_file(rows) != recorded
 
 
 def find_damage(folder: Path) -> list[str]:
     """Return a message for each file of a run folder that is missing or has changed since the run ended."""
-    lines = [*_check_spool(folder / SPOOL)]
+    problems = [*_check_spool(folder / SPOOL)]
     try:
         summary = read_summary(folder)
         if not summary and (folder / LOCK).exists():  # The run is still in progress, or was killed.
-            return lines
+            return problems
         if not summary:
-            return [f"{SUMMARY}: is missing", *lines]
+            return [f"{SUMMARY}: is missing", *problems]
         if altered(folder / SUMMARY):
-            lines.append(f"{SUMMARY}: was altered after the run ended")
+            problems.append(f"{SUMMARY}: was altered after the run ended")
     except (ScenarioError, OSError, ValueError) as error:
-        return [f"{SUMMARY}: {error}", *lines]
-    return [*lines, *_changed_files(folder, summary.get(FILES))] if are_checksums_current(folder, summary) else lines
+        return [f"{SUMMARY}: {error}", *problems]
+    return (
+        [*problems, *_describe_changed_files(folder, summary.get(FILES))]
+        if are_checksums_current(folder, summary)
+        else problems
+    )
 
 
 def are_checksums_current(folder: Path, summary: Mapping[str, Any]) -> bool:
-    """Return whether the summary's checksums apply. They do not if a later session has begun to change the files."""
-    # Release 0.1 wrote neither `KEPT` nor "folder", so only its lock file shows that a session was killed.
+    """Return whether the file checksums in summary.json should still match. A resume that was killed outdates them."""
+    # Release 0.1 wrote neither a backup nor the key "folder", so only its lock file shows that it was killed.
     killed = (folder / KEPT).exists() or ("folder" not in summary and (folder / LOCK).exists())
     return FILES in summary and not killed
 
 
-def _changed_files(folder: Path, sealed: Any) -> Iterator[str]:
-    if not isinstance(sealed, Mapping):
-        if sealed is not None:
+def _describe_changed_files(folder: Path, checksums: Any) -> Iterator[str]:
+    if not isinstance(checksums, Mapping):
+        if checksums is not None:
             yield f"{SUMMARY}: `{FILES}` must be a mapping from file names to hashes"
         return
-    for name, digest in sealed.items():
+    for name, digest in checksums.items():
         path = folder / name
         try:
-            now = _hash_file(path)
+            current = hash_file(path)
         except FileNotFoundError:
             yield f"{name}: is missing"
         except (OSError, ValueError) as error:
             yield f"{name}: cannot be read ({error})"
         else:
-            if now != digest:
-                yield f"{name}: was altered after the run ended (sha256 was {digest}, is {now})"
-    for name in file_checksums(folder).keys() - sealed.keys():
+            if current != digest:
+                yield f"{name}: was altered after the run ended (sha256 was {digest}, is {current})"
+    for name in file_checksums(folder).keys() - checksums.keys():
         yield f"{name}: was added after the run ended"
 
 
@@ -102,8 +105,3 @@ def _check_spool(path: Path) -> Iterator[str]:
             from_json(line)
         except ValueError as error:
             yield f"{path.name}: line {number} is not a valid event ({error})"
-
-
-def _hash_file(path: Path) -> str:
-    with path.open("rb") as file:
-        return file_digest(file, "sha256").hexdigest()

@@ -25,7 +25,7 @@ from fedsim.engine.run.folder import CLIENTS, PARAMS
 from fedsim.system.files import atomic_write
 
 CLIENT = "client id"
-"""The field with the client's id. No tensor has a space in its name."""
+"""The name of the field in clients.npy that holds the client's id. Its space keeps it apart from tensor names."""
 CHUNK_BYTES = 16 << 20
 """The maximum total size of the client models that a node builds in one call."""
 _MAX_HEADER = 1 << 26
@@ -42,34 +42,37 @@ def write_client_models(
     num_clients: int,
     round: int,
 ) -> None:
-    """Fetch the clients' personal tensors after `round` from the nodes, and write them to clients.npy.
+    """Fetch the clients' personalized tensors from the workers, and write them to clients.npy in the run folder.
 
-    There may be no such tensors. `models` are the server's models, each with the ids of its clients; None stands for
-    all clients.
+    Without such tensors, nothing is written. `models` are the server's models, each with the ids of its
+    clients; None stands for all clients.
     """
     names = trainer.personal_names
     if not names:
         return
     stateful = grid.call_nodes("find_personalized_clients", dict.fromkeys(range(grid.num_nodes), (round,)))
-    seen = np.sort(np.concatenate([*stateful.values()]))
+    with_state = np.sort(np.concatenate([*stateful.values()]))
     groups = []  # Each has a server model, the clients to fetch, and the ids of their records.
     for number, (params, members) in enumerate(models):
-        everybody = np.arange(num_clients) if members is None else members
-        known, example = np.intersect1d(everybody, seen), np.setdiff1d(everybody, seen)[:1]
-        groups += [(params, known, known), (params, example, np.full(len(example), -1 - number))]
+        cluster_clients = np.arange(num_clients) if members is None else members
+        stateful_clients, example = (
+            np.intersect1d(cluster_clients, with_state),
+            np.setdiff1d(cluster_clients, with_state)[:1],
+        )
+        groups += [(params, stateful_clients, stateful_clients), (params, example, np.full(len(example), -1 - number))]
     layout = trainer.segments.whole
-    everything = layout.names + layout.buffers.names
-    ends = dict(zip(everything, accumulate(layout.sizes + layout.buffers.sizes), strict=True))
-    sizes = dict(zip(everything, layout.sizes + layout.buffers.sizes, strict=True))
+    all_names = layout.names + layout.buffers.names
+    ends = dict(zip(all_names, accumulate(layout.sizes + layout.buffers.sizes), strict=True))
+    sizes = dict(zip(all_names, layout.sizes + layout.buffers.sizes, strict=True))
     ranges = np.array([(ends[name] - sizes[name], ends[name]) for name in names], np.int64)
     chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.total))
 
     def fetch(params: Parameters, clients: Ids) -> Parameters:
-        places = dict(group_by_node(clients, grid.num_nodes))
-        calls = {node: (params, clients[here], round, ranges) for node, here in places.items()}
+        positions = dict(group_by_node(clients, grid.num_nodes))
+        calls = {node: (params, clients[indices], round, ranges) for node, indices in positions.items()}
         rows = np.empty((len(clients), sum(sizes[name] for name in names)), np.float32)
-        for node, found in grid.call_nodes("read_client_tensors", calls).items():
-            rows[places[node]] = found
+        for node, node_rows in grid.call_nodes("read_client_tensors", calls).items():
+            rows[positions[node]] = node_rows
         return rows
 
     def list_chunks() -> Iterator[Records]:
@@ -100,7 +103,9 @@ def _to_records(columns: dict[str, npt.NDArray[Any]]) -> Records:
 def read_client_model(
     folder: Path, client: int, num_clients: int, *, personalized: bool
 ) -> dict[str, npt.NDArray[Any]]:
-    """Return a client's model by tensor name from a run folder. `personalized` says that it must have clients.npy.
+    """Read one client's final model from a run folder, as arrays by tensor name.
+
+    If the run is `personalized`, the client's own tensors in clients.npy replace those of the global model.
 
     Raises
     ------
@@ -120,5 +125,5 @@ def read_client_model(
         return model
     records = np.load(folder / CLIENTS, mmap_mode="r", allow_pickle=False, max_header_size=_MAX_HEADER)
     ids = np.array(records[CLIENT])
-    place = np.flatnonzero(ids == (client if client in ids else -1 - number))[0]
-    return model | {name: np.array(records[name][place]) for name in records.dtype.names if name != CLIENT}
+    row = np.flatnonzero(ids == (client if client in ids else -1 - number))[0]
+    return model | {name: np.array(records[name][row]) for name in records.dtype.names if name != CLIENT}

@@ -1,4 +1,4 @@
-"""Descriptions of a run for its folder and its events: scenario header, start event, machine, timings, empty runs."""
+"""Describe a run for its output files: software versions, hardware, timings, and why no client took part."""
 
 from __future__ import annotations
 
@@ -31,12 +31,15 @@ def scenario_header(experiment: Experiment, hash: str) -> str:
     """Return the comment lines at the top of the run's scenario.yaml: its hash, software versions and input files."""
     lines = [f"# scenario_hash: {hash}"]
     lines += [f"# {name}: {version}" for name, version in find_versions(experiment.scenario).items()]
-    lines += [f"# input {escape_control_characters(str(one))}: sha256 {one.sha256}" for one in experiment.inputs]
+    lines += [
+        f"# input {escape_control_characters(str(input_file))}: sha256 {input_file.sha256}"
+        for input_file in experiment.inputs
+    ]
     return "\n".join(lines) + "\n"
 
 
 def start_event(experiment: Experiment, run: str, hash: str, folder: Path, store: str, text: str) -> RunStarted:
-    """Return the run's start event. `text` is the scenario as YAML."""
+    """Build the event that announces the start of a run to the database and other listeners. `text` is its YAML."""
     scenario = experiment.scenario
     return RunStarted(
         run=run,
@@ -54,13 +57,13 @@ def start_event(experiment: Experiment, run: str, hash: str, folder: Path, store
 
 
 def describe_machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
-    """Return what results may depend on besides the scenario: software, processor, threads and the hosts' `device`."""
+    """Return the software versions, processor settings and training device, which can all affect a run's results."""
     settings = {name: str(value) for name, value in numerics.pin_numerics().items()}
     return {**find_versions(scenario), **settings, "device": device}
 
 
 def summarize_timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -> dict[str, float]:
-    """Return the median time of each phase and the median number of client updates per second."""
+    """Return the median seconds of each phase of a round, and the median number of client updates per second."""
 
     def median(name: str) -> float:
         values = list(seconds.get(name, ()))
@@ -80,7 +83,7 @@ _ABSENCES = {"num_late": "missed the deadline", "num_crashed": "failed", "num_lo
 
 
 def explain_empty_run(rows: Path, scenario: Scenario, num_clients: int) -> str | None:
-    """Return a warning if rounds.csv shows no participant in any round, otherwise None."""
+    """Return a warning with the likely cause if no client took part in any round of a run. Otherwise return None."""
     rounds = 0
     absent = dict.fromkeys(_ABSENCES, 0.0)
     with open(rows, newline="", encoding="utf-8") as file:
@@ -94,5 +97,5 @@ def explain_empty_run(rows: Path, scenario: Scenario, num_clients: int) -> str |
         return None
     cause = why_nobody(scenario, num_clients)
     counts = [f"{count:,.0f} invited clients {_ABSENCES[name]}" for name, count in absent.items() if count]
-    why = cause[1] if cause is not None else " and ".join(counts) or "no client was available"
-    return f"no client took part in any of {rounds:,} rounds; {why}"
+    reason = cause[1] if cause is not None else " and ".join(counts) or "no client was available"
+    return f"no client took part in any of {rounds:,} rounds; {reason}"

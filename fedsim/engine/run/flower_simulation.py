@@ -1,4 +1,4 @@
-"""Run Flower's simulation engine in a background thread, with a ServerApp that hands its grid to the run."""
+"""Train a run's clients in Flower's simulation engine (`engine.kind: flower`), which runs in a background thread."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty, Queue
-from typing import Any
 
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
@@ -19,7 +18,7 @@ from fedsim.backends.flower.client_app import NodeApp, StoredHost
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.host import HostPlan
 from fedsim.backends.ray.session import START_S, open_ray_session, pausing_garbage_collection
-from fedsim.core import ClusterLostError
+from fedsim.core import ClientData, ClusterLostError
 from fedsim.engine.experiment import Experiment
 from fedsim.system.portable import count_usable_cores
 from fedsim.system.signals import get_stop_signals
@@ -27,14 +26,14 @@ from fedsim.system.signals import get_stop_signals
 
 @dataclass
 class FlowerSimulation:
-    """A running simulation: its grid, its thread, and the error that ended it, if any."""
+    """A running Flower simulation: the `Grid` that reaches its nodes, its thread, and any error that ended it."""
 
     link: Grid
     thread: threading.Thread
     failure: list[BaseException]
 
     def check(self) -> None:
-        """Raise ClusterLostError if the simulation has ended unexpectedly."""
+        """Raise ClusterLostError if the Flower simulation has ended unexpectedly."""
         if not self.thread.is_alive():
             raise ClusterLostError(f"Flower's simulation ended: {_describe_failure(self.failure)}")
 
@@ -43,7 +42,7 @@ class FlowerSimulation:
 def open_flower(
     experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None
 ) -> Iterator[FlowerGrid]:
-    """Open a run's nodes on the Flower grid `link`. If `link` is None, start a Flower simulation for them."""
+    """Yield a back end that trains clients through the Flower `Grid` `link`, or in a new Flower simulation if None."""
     num_nodes, stateful = experiment.num_nodes, experiment.keeps
     training = experiment.trainer.describe()
     if link is not None:
@@ -57,7 +56,7 @@ def open_flower(
 
 @contextmanager
 def running_simulation(
-    plan: HostPlan, data: Any, num_nodes: int, log: Path, notice: Callable[..., None] | None
+    plan: HostPlan, data: ClientData, num_nodes: int, log: Path, notice: Callable[..., None] | None
 ) -> Iterator[FlowerSimulation]:
     """Run Flower's simulation with `num_nodes` SuperNodes for the duration of the `with` block.
 
@@ -75,46 +74,46 @@ def running_simulation(
 
         # If Flower was imported before fedsim, it has not seen this variable.
         telemetry.FLWR_TELEMETRY_ENABLED = os.environ.get("FLWR_TELEMETRY_ENABLED", "0")
-        lent: Queue[Grid] = Queue()
+        grid_queue: Queue[Grid] = Queue()
         done = threading.Event()
-        failure: list[BaseException] = []
+        errors: list[BaseException] = []
         server = ServerApp()
 
         @server.main()
-        def lend(grid: Grid, context: Context) -> None:
-            lent.put(grid)
+        def hand_over_grid(grid: Grid, context: Context) -> None:
+            grid_queue.put(grid)
             done.wait()  # The simulation ends when its ServerApp returns.
 
         client = NodeApp(StoredHost(ray.put(plan), ray.put(data), num_nodes))
 
-        def work() -> None:
+        def simulate() -> None:
             try:
                 run_simulation(server, client, num_nodes, backend_config={"client_resources": {"num_cpus": 1}})
             except BaseException as error:  # The run's own thread reports it.
-                failure.append(error)
+                errors.append(error)
 
-        thread = threading.Thread(target=work, name="flower-simulation", daemon=True)
+        thread = threading.Thread(target=simulate, name="flower-simulation", daemon=True)
         thread.start()
         try:
-            yield FlowerSimulation(_wait_for_grid(lent, thread, failure), thread, failure)
+            yield FlowerSimulation(_wait_for_grid(grid_queue, thread, errors), thread, errors)
         finally:
             with get_stop_signals().deferring(), pausing_garbage_collection():  # Flower shuts Ray down in that thread.
                 done.set()
                 thread.join()
 
 
-def _wait_for_grid(lent: Queue[Grid], thread: threading.Thread, failure: list[BaseException]) -> Grid:
+def _wait_for_grid(grid_queue: Queue[Grid], thread: threading.Thread, errors: list[BaseException]) -> Grid:
     for _ in range(round(START_S / 0.1)):
         try:
-            return lent.get(timeout=0.1)
+            return grid_queue.get(timeout=0.1)
         except Empty:
             if not thread.is_alive():
                 break
-    raise ClusterLostError(f"Flower's simulation did not start: {_describe_failure(failure)}")
+    raise ClusterLostError(f"Flower's simulation did not start: {_describe_failure(errors)}")
 
 
-def _describe_failure(failure: list[BaseException]) -> str:
-    return f"{type(failure[0]).__name__}: {failure[0]}" if failure else "it gave no reason"
+def _describe_failure(errors: list[BaseException]) -> str:
+    return f"{type(errors[0]).__name__}: {errors[0]}" if errors else "Flower reported no error"
 
 
 @contextmanager

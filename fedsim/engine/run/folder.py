@@ -1,4 +1,4 @@
-"""The run folder: create it, lock it, and read it back to resume the run."""
+"""The folder that holds a run's results: create it, lock it, and read it back to resume the run."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ PREPROCESSING = "preprocessing.json"
 ADAPTER, MERGED = "adapter", "merged"
 """The subfolders with a fine-tuned model, in the formats of peft and of transformers."""
 KEPT = ".earlier"
-"""The subfolder with a backup of the previous result, while a resumed session overwrites it."""
+"""The subfolder that holds a backup of a run's results while `fedsim resume` overwrites them."""
 PLACEMENT_KEYS = ("engine.address", "engine.capacity_timeout_s", "engine.device", "engine.hosts")
-"""The keys that say where a run trains. They may be edited before a resume, because the old machines may be gone."""
+"""The scenario keys that say where a run trains. They may be edited before resuming, as machines may be gone."""
 OWN = (
     SCENARIO,
     ROUNDS,
@@ -71,10 +71,11 @@ OWN = (
     "tensorboard",
     "wandb",
 )
+"""The files and subfolders that a run writes into its folder. `--overwrite` removes only these."""
 
 
 class RunFolder:
-    """A run's folder, locked by this process until `release`."""
+    """The folder with a run's results. This process locks it until `release`, so that no other run writes to it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -94,20 +95,20 @@ class RunFolder:
         remove_temporaries(self.path)
 
     def release(self) -> None:
-        """Unlock the folder."""
+        """Unlock the run folder, so that another process can write to it."""
         if self.holds_lock():
             # Remove the file before closing it. Afterward, it may already belong to the next owner.
             (self.path / LOCK).unlink(missing_ok=True)
         os.close(self._lock)
 
     def holds_lock(self) -> bool:
-        """Return whether this process still holds the folder's lock. It takes two system calls."""
+        """Return whether this process still holds the lock on the run folder. This is cheap enough for every round."""
         try:
-            there = os.stat(self._lock_file)
+            on_disk = os.stat(self._lock_file)
         except OSError:
             return False
-        ours = os.fstat(self._lock)
-        return (there.st_dev, there.st_ino) == (ours.st_dev, ours.st_ino)
+        opened = os.fstat(self._lock)
+        return (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino)
 
     def check_held(self) -> None:
         """Raise an error if this process may no longer write to the folder.
@@ -121,10 +122,10 @@ class RunFolder:
             return
         if not self.path.is_dir():
             raise DiskError(f"{self.path}: the run's folder was removed during the run")
-        raise LockedError(f"{self.path / LOCK}: was removed or replaced during the run; nothing more is written")
+        raise LockedError(f"{self.path / LOCK}: the lock file was removed or replaced, so the run stops writing here")
 
     def get_path(self, name: str) -> Path:
-        """Return the path of a file in the folder."""
+        """Return the path of the file `name` in the run folder."""
         return self.path / name
 
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
@@ -149,9 +150,9 @@ def _acquire_lock(path: Path) -> int:
 
 def wait_for_writers(locks: Iterable[Path], patience_s: float) -> None:
     """Wait until no process holds these lock files, for at most `patience_s` seconds in total."""
-    until = time.monotonic() + patience_s
+    deadline = time.monotonic() + patience_s
     for path in locks:
-        while _is_locked(path) and time.monotonic() < until:
+        while _is_locked(path) and time.monotonic() < deadline:
             time.sleep(0.05)
 
 
@@ -165,7 +166,7 @@ def _is_locked(path: Path) -> bool:
 
 
 def params_sha256(params: Parameters) -> str:
-    """Return the sha256 of the parameters as little-endian float32."""
+    """Return the SHA-256 hash of a model's parameters, taken as little-endian float32."""
     return hashlib.sha256(np.ascontiguousarray(params, dtype="<f4").tobytes()).hexdigest()
 
 
@@ -190,10 +191,10 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
     path = check_path(place_of(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
-    taken = path.is_dir() and any(path.iterdir())
-    if taken and not overwrite:
+    is_used = path.is_dir() and any(path.iterdir())
+    if is_used and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
-    if taken and not (path / SCENARIO).exists():
+    if is_used and not (path / SCENARIO).exists():
         raise ScenarioError(f"--out {path}: the folder contains no run, and --overwrite replaces only runs")
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
@@ -203,7 +204,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
 
 
 def reopen(path: str | Path) -> RunFolder:
-    """Lock the folder of an existing run."""
+    """Lock the folder of an existing run and return it. Raise ScenarioError if the folder holds no run."""
     folder = check_path(place_of(path), "the run's folder")
     if not (folder / SCENARIO).is_file():
         raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO} is missing)")
@@ -220,7 +221,10 @@ def _remove(path: Path) -> None:
 
 @dataclass(frozen=True)
 class PreviousRun:
-    """An existing run, as read from its folder. `planned` is the number of rounds it had before any were added."""
+    """A run that was started earlier, as read from its folder in order to resume or verify it.
+
+    `planned_rounds` is its number of rounds before the user added any.
+    """
 
     run: str
     scenario: Scenario
@@ -234,10 +238,10 @@ class PreviousRun:
     is_old: bool = False
     """Whether the run began under an older format of the run folder."""
     frozen: FrozenWeights | None = None
-    """The record of the model's frozen weights."""
+    """The hash of the model's frozen weights when the run began."""
 
     def with_rounds(self, rounds: int) -> Scenario:
-        """Return the scenario with more rounds."""
+        """Return the run's scenario extended to `rounds` rounds. Raise ScenarioError if that would remove rounds."""
         if rounds < self.scenario.rounds:
             raise ScenarioError(
                 f"--rounds {rounds}: the run already has {self.scenario.rounds} rounds, and rounds can only be added"
@@ -245,31 +249,35 @@ class PreviousRun:
         return replace(self.scenario, rounds=rounds)
 
     def expects_checkpoint(self, folder: Path) -> bool:
-        """Return whether rounds.csv has so many rounds that a checkpoint must have been written."""
+        """Return whether the run has completed enough rounds, according to rounds.csv, to have written a checkpoint."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         rows = folder / ROUNDS
         return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
 
     def round_to_repeat(self, longer: Scenario) -> int | None:
-        """Return the final round if it was evaluated only because it was final. An extended run must repeat it."""
+        """Return the round that must run again when a finished run is extended, or None if there is none.
+
+        The final round is always evaluated. If the longer run would not evaluate that round, it is repeated without
+        the evaluation, so that the results equal those of a run that was longer from the start.
+        """
         was_last = longer.rounds > self.planned and self.planned % longer.evaluate.every
         return self.planned if was_last else None
 
 
-def input_entry(one: HashedInput) -> dict[str, Any]:
-    """Return an input file's entry in summary.json."""
-    role = {"what": one.role} if one.role else {}
-    return {"key": ".".join(one.key), **role, "path": one.path, "sha256": one.sha256}
+def input_entry(file: HashedInput) -> dict[str, Any]:
+    """Return the key, path and hash of one of a run's input files, as they are listed in summary.json."""
+    role = {"what": file.role} if file.role else {}
+    return {"key": ".".join(file.key), **role, "path": file.path, "sha256": file.sha256}
 
 
-def _add_optional_keys(note: dict[str, Any]) -> dict[str, Any]:
+def _migrate_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
     """Migrate the run's metadata from format 1 to 2. Release 0.1 recorded neither input files nor the hash."""
-    return {"inputs": None, "scenario_hash": None, **note, "first_format": 1}
+    return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
 
 
-RUN_FORMAT = VersionedFormat("run folder", (_add_optional_keys,))
+RUN_FORMAT = VersionedFormat("run folder", (_migrate_format_1,))
 NOTE_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
-"""The exceptions raised when the run's metadata file (`FolderNote`) is missing or damaged."""
+"""The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
 
 @dataclass(frozen=True)
@@ -290,15 +298,15 @@ def write_note(
     frozen: FrozenWeights | None = None,
     kernel: str | None = None,
 ) -> None:
-    """Write the metadata that `resume` reads: the scenario, where the run began, and the hashes of its input files.
+    """Write a run's metadata file (.run.json), which holds its scenario, its location and its input files' hashes.
 
-    `home` is the final location of the folder, if the run is on another machine. `kernel` names the kernel that trains
-    the run's model on a CPU.
+    `fedsim resume` reads this file. `home` is the final location of the folder, if the run is on another machine.
+    `kernel` names the implementation of local training that the run uses on a CPU.
     """
     first_format = RUN_FORMAT.version
     with suppress(*NOTE_ERRORS):
         first_format = FolderNote.read(folder).first_format
-    note = {
+    metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
@@ -310,20 +318,22 @@ def write_note(
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
     }
-    atomic_write(folder / NOTE, json.dumps(note, indent=1).encode())
+    atomic_write(folder / NOTE, json.dumps(metadata, indent=1).encode())
 
 
 @dataclass(frozen=True)
 class FolderNote:
-    """The metadata file (the note) in a run folder, which records what is needed to resume the run.
+    """The content of a run's metadata file (.run.json), which records what is needed to resume the run.
 
     Attributes
     ----------
-    inputs, scenario_hash : None if release 0.1 wrote the note.
+    run : the id of the run.
+    scenario : the scenario with which the run began, as a mapping.
+    inputs, scenario_hash : the input files and the scenario's hash. None if release 0.1 wrote the file.
     first_format : the format of the folder when the run began. Resuming does not change it.
-    folder : where the run folder was when the note was written, if that is known.
-    frozen : None if the model has no frozen weights, or if release 0.1 or 0.2 wrote the note.
-    kernel : the kernel that trains the model on a CPU. None if the run began before notes recorded it.
+    folder : where the run folder was when the file was written, if that is known.
+    frozen : the hash of the model's frozen weights. None if there are none, or if release 0.1 or 0.2 wrote the file.
+    kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
     """
 
     run: str
@@ -337,29 +347,29 @@ class FolderNote:
 
     @classmethod
     def read(cls, folder: Path) -> FolderNote:
-        """Read the note in a run folder.
+        """Read the metadata file (.run.json) in a run folder.
 
         Raises
         ------
-        NewerFormatError : a newer fedsim wrote the note.
-        One of `NOTE_ERRORS` : the note is missing or damaged.
+        NewerFormatError : a newer fedsim wrote the file.
+        One of `METADATA_ERRORS` : the file is missing or damaged.
         """
-        note = RUN_FORMAT.upgrade(json.loads((folder / NOTE).read_text(encoding="utf-8")), folder)
-        inputs, frozen = note.get("inputs"), note.get("frozen_weights")
-        if not isinstance(note["scenario"], dict) or not isinstance(note["scenario"]["folder"], str):
-            raise TypeError("its scenario is not a mapping")
-        if not isinstance(note["scenario"]["memory"], dict):
-            raise TypeError("its memory section is not a mapping")
-        place = note.get("folder") or (note.get("began") or [None])[-1]
+        metadata = RUN_FORMAT.upgrade(json.loads((folder / NOTE).read_text(encoding="utf-8")), folder)
+        inputs, frozen = metadata.get("inputs"), metadata.get("frozen_weights")
+        if not isinstance(metadata["scenario"], dict) or not isinstance(metadata["scenario"]["folder"], str):
+            raise TypeError(f"`scenario` in {NOTE} must be a mapping with a `folder`")
+        if not isinstance(metadata["scenario"]["memory"], dict):
+            raise TypeError(f"`scenario.memory` in {NOTE} must be a mapping")
+        run_folder = metadata.get("folder") or (metadata.get("began") or [None])[-1]
         return cls(
-            str(note["run"]),
-            note["scenario"],
-            None if inputs is None else tuple(_parse_input_record(one) for one in inputs),
-            note.get("scenario_hash"),
-            int(note["first_format"]),
-            None if place is None else str(place),
+            str(metadata["run"]),
+            metadata["scenario"],
+            None if inputs is None else tuple(_parse_input_record(record) for record in inputs),
+            metadata.get("scenario_hash"),
+            int(metadata["first_format"]),
+            None if run_folder is None else str(run_folder),
             None if frozen is None else FrozenWeights(str(frozen["sha256"]), str(frozen["built_with"])),
-            note.get("cpu_kernel"),
+            metadata.get("cpu_kernel"),
         )
 
     def corrected_results(self, scenario: Scenario) -> list[str]:
@@ -367,7 +377,10 @@ class FolderNote:
         return corrected_results(scenario, self.first_format)
 
     def as_recorded(self, scenario: Scenario) -> Scenario:
-        """Return the scenario as it was interpreted when the run began. Release 0.1 never rescaled stored updates."""
+        """Return a scenario with the defaults of the release that began the run.
+
+        Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
+        """
         if "of" in self.scenario["memory"]:
             return scenario
         return replace(scenario, memory=replace(scenario.memory, of="update"))
@@ -380,24 +393,24 @@ class FolderNote:
             raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))
 
     def moved_to(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> Mapping[str, Any]:
-        """Return the recorded scenario with the current paths of its input files. Paths do not identify a run."""
+        """Return the run's original scenario with the current paths of its input files, which may have been moved."""
         # A deep copy, because nested keys are overwritten.
         moved: dict[str, Any] = json.loads(json.dumps(self.scenario))
         if not self.inputs:
             return moved
         now = to_mapping(scenario)
-        for key in {one.key for one in self.inputs} & {one.key for one in inputs}:
-            (there, name), (here, _) = holder(moved, key), holder(now, key)
-            there[name] = here[name]
+        for key in {file.key for file in self.inputs} & {file.key for file in inputs}:
+            (recorded_section, name), (current_section, _) = holder(moved, key), holder(now, key)
+            recorded_section[name] = current_section[name]
         return {**moved, "folder": scenario.folder}
 
 
-def _parse_input_record(noted: Mapping[str, Any]) -> HashedInput:
-    signature = noted["signature"]
+def _parse_input_record(entry: Mapping[str, Any]) -> HashedInput:
+    signature = entry["signature"]
     size, changed, touched, inode = signature or (0, 0, 0, 0)
-    key = tuple(str(name) for name in noted["key"])
-    path, digest = str(noted["path"]), str(noted["sha256"])
-    return HashedInput(key, str(noted["role"]), path, digest, (size, changed, touched, inode) if signature else None)
+    key = tuple(str(name) for name in entry["key"])
+    path, digest = str(entry["path"]), str(entry["sha256"])
+    return HashedInput(key, str(entry["role"]), path, digest, (size, changed, touched, inode) if signature else None)
 
 
 def read_previous_run(folder: Path) -> PreviousRun:
@@ -411,26 +424,26 @@ def read_previous_run(folder: Path) -> PreviousRun:
     """
     path = folder / SCENARIO
     try:
-        note = FolderNote.read(folder)
+        metadata = FolderNote.read(folder)
     except NOTE_ERRORS as error:
-        raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is missing or damaged") from error
+        raise ScenarioError(f"{folder}: cannot be resumed, because its {NOTE} is missing or damaged") from error
     try:
-        now, inputs = _load_with_inputs(path, note)
+        now, inputs = _load_with_inputs(path, metadata)
     except ScenarioError:
-        moved = _load_moved(folder, note)
+        moved = _load_moved(folder, metadata)
         if moved is None:
-            _check_inputs(folder, note)
+            _check_inputs(folder, metadata)
             raise
-        now, inputs, note = moved
-    note.reject_changed_inputs(folder, inputs if note.inputs is not None else ())
-    now = note.as_recorded(now)
+        now, inputs, metadata = moved
+    metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
+    now = metadata.as_recorded(now)
     try:
-        where = now.folder if note.inputs else note.scenario["folder"]
+        scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
         with accepting_stored_input():
-            before = from_dict(note.moved_to(now, inputs), folder=where)
-        before = note.as_recorded(before)
+            before = from_dict(metadata.moved_to(now, inputs), folder=scenario_folder)
+        before = metadata.as_recorded(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
-        raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is damaged") from error
+        raise ScenarioError(f"{folder}: cannot be resumed, because its {NOTE} is damaged") from error
     lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
     changed = [line for line in lines if line.partition(":")[0] not in PLACEMENT_KEYS]
     if changed or now.rounds < before.rounds:
@@ -439,40 +452,42 @@ def read_previous_run(folder: Path) -> PreviousRun:
         raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
     current, *earlier = known_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
-    stored = note.scenario_hash or earlier[-1]
+    stored = metadata.scenario_hash or earlier[-1]
     return PreviousRun(
-        note.run,
-        replace(now, client=replace(now.client, untuned_convolutions=note.kernel not in TUNED_KERNELS)),
+        metadata.run,
+        replace(now, client=replace(now.client, untuned_convolutions=metadata.kernel not in TUNED_KERNELS)),
         stored if stored in earlier else current,
         before.rounds,
         inputs,
-        unhashed=tuple(map(str, inputs)) if note.inputs is None else (),
-        corrected=tuple(note.corrected_results(now)),
-        is_old=note.first_format < RUN_FORMAT.version,
-        frozen=note.frozen,
+        unhashed=tuple(map(str, inputs)) if metadata.inputs is None else (),
+        corrected=tuple(metadata.corrected_results(now)),
+        is_old=metadata.first_format < RUN_FORMAT.version,
+        frozen=metadata.frozen,
     )
 
 
-def _load_with_inputs(path: Path, note: FolderNote, moves: Overrides = ()) -> tuple[Scenario, tuple[HashedInput, ...]]:
+def _load_with_inputs(
+    path: Path, metadata: FolderNote, overrides: Overrides = ()
+) -> tuple[Scenario, tuple[HashedInput, ...]]:
     with accepting_stored_input():
-        scenario = load(path, moves)
-    return scenario, read_inputs(scenario, note.inputs or ())
+        scenario = load(path, overrides)
+    return scenario, read_inputs(scenario, metadata.inputs or ())
 
 
-def _load_moved(folder: Path, note: FolderNote) -> tuple[Scenario, tuple[HashedInput, ...], FolderNote] | None:
+def _load_moved(folder: Path, metadata: FolderNote) -> tuple[Scenario, tuple[HashedInput, ...], FolderNote] | None:
     """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
-    before = Path(note.scenario["folder"])
-    for home in _list_possible_folders(before, note.folder, Path(os.path.abspath(folder))):
-        moves: list[tuple[str, Any]] = [("folder", str(home))]
-        for key in {one.key for one in note.inputs or ()}:
-            with suppress(KeyError, IndexError, TypeError, ValueError):  # A damaged note is reported later.
-                section, name = holder(note.scenario, key)
+    before = Path(metadata.scenario["folder"])
+    for candidate in _list_possible_folders(before, metadata.folder, Path(os.path.abspath(folder))):
+        overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
+        for key in {file.key for file in metadata.inputs or ()}:
+            with suppress(KeyError, IndexError, TypeError, ValueError):  # Damaged metadata is reported later.
+                section, name = holder(metadata.scenario, key)
                 if os.path.isabs(section[name]):
-                    beside = os.path.normpath(home / os.path.relpath(section[name], before))
-                    moves += [(".".join(key), beside)] if os.path.exists(beside.partition(":")[0]) else []
+                    moved_path = os.path.normpath(candidate / os.path.relpath(section[name], before))
+                    overrides += [(".".join(key), moved_path)] if os.path.exists(moved_path.partition(":")[0]) else []
         with suppress(ScenarioError):
-            scenario, inputs = _load_with_inputs(folder / SCENARIO, note, moves)
-            return scenario, inputs, replace(note, scenario={**note.scenario, "folder": scenario.folder})
+            scenario, inputs = _load_with_inputs(folder / SCENARIO, metadata, overrides)
+            return scenario, inputs, replace(metadata, scenario={**metadata.scenario, "folder": scenario.folder})
     return None
 
 
@@ -487,35 +502,35 @@ def _list_possible_folders(before: Path, run_before: str | None, run_now: Path) 
         yield from filter(Path.is_dir, endings)
 
 
-def reject_changed_overrides(folder: Path, scenario: Scenario, again: Overrides) -> None:
-    """Raise ScenarioError if the overrides `again` would change the run's scenario."""
-    if not again:
+def reject_changed_overrides(folder: Path, scenario: Scenario, overrides: Overrides) -> None:
+    """Raise ScenarioError if the overrides passed again to `fedsim.resume` would change the run's scenario."""
+    if not overrides:
         return
-    lines = list(describe_scenario_differences(to_mapping(scenario), to_mapping(override(scenario, again))))
+    lines = list(describe_scenario_differences(to_mapping(scenario), to_mapping(override(scenario, overrides))))
     if lines:
         raise ScenarioError(
             "\n".join(f"{folder}: {line}; pass the same value as in the original run" for line in lines)
         )
 
 
-def _check_inputs(folder: Path, note: FolderNote) -> None:
+def _check_inputs(folder: Path, metadata: FolderNote) -> None:
     """Raise InputsChangedError if an input file has changed, which may be why the scenario no longer loads."""
     try:
-        inputs = rehash_inputs(note.inputs or ())
+        inputs = rehash_inputs(metadata.inputs or ())
     except ScenarioError:  # The file is missing, and the original error says so.
         return
-    note.reject_changed_inputs(folder, inputs)
+    metadata.reject_changed_inputs(folder, inputs)
 
 
-def describe_scenario_differences(one: Mapping[str, Any], other: Mapping[str, Any], path: str = "") -> Iterator[str]:
+def describe_scenario_differences(before: Mapping[str, Any], after: Mapping[str, Any], path: str = "") -> Iterator[str]:
     """Yield a line for every key in which two scenarios differ.
 
     >>> list(describe_scenario_differences({"a": {"b": 1}, "c": float("nan")}, {"a": {"b": 2}, "c": float("nan")}))
     ['a.b: was 1, now 2']
     """
-    for key in sorted({*one, *other}):
-        left, right, where = one.get(key), other.get(key), f"{path}.{key}" if path else key
+    for key in sorted({*before, *after}):
+        left, right, full_key = before.get(key), after.get(key), f"{path}.{key}" if path else key
         if isinstance(left, Mapping) and isinstance(right, Mapping):
-            yield from describe_scenario_differences(left, right, where)
+            yield from describe_scenario_differences(left, right, full_key)
         elif left != right and repr(left) != repr(right):  # Comparing `repr` makes NaN equal to NaN.
-            yield f"{where}: was {left!r}, now {right!r}"
+            yield f"{full_key}: was {left!r}, now {right!r}"

@@ -18,7 +18,7 @@ from fedsim.engine.run.folder import FrozenWeights
 
 
 def frozen_weights(experiment: Experiment) -> FrozenWeights | None:
-    """Return the record of the model's frozen weights, or None if the model has none."""
+    """Hash a model's frozen (untrained) weights, and note the software that built them. None if there are none."""
     digest = experiment.trainer.frozen_sha256
     processor = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
     built_with = f"torch {torch.__version__}, numpy {np.__version__}, {processor}"
@@ -26,7 +26,7 @@ def frozen_weights(experiment: Experiment) -> FrozenWeights | None:
 
 
 def check_frozen_weights(folder: Path, before: FrozenWeights | None, experiment: Experiment, remedy: str) -> list[str]:
-    """Compare the model's frozen weights with the record `before` of the run in `folder`, and return any warnings.
+    """Check that a model's frozen weights still have the hash `before` that a run recorded, and return any warnings.
 
     Weights that a module computes may round differently with other software or on another processor. In that case a
     different hash proves nothing, and only causes a warning.

@@ -1,4 +1,4 @@
-"""Resolve `engine.device` on this machine or on a Ray cluster, and place the hosts of a GPU run."""
+"""Check that the requested GPUs exist, and assign the workers (hosts) of a run to them, locally or on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fedsim.scenario import Auto, Flower, Processes, Ray
 from fedsim.scenario.sections import Engine, requested_device
 
 WORTH_A_GPU_S = 120.0
-"""fedsim suggests a GPU when it predicts at least this much training time on one core."""
+"""fedsim suggests using a GPU when it predicts at least this many seconds of training on one CPU core."""
 
 
 def require_device(engine: Engine) -> None:
@@ -40,7 +40,7 @@ def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
 
 
 def place_locally(engine: Processes | Ray, nodes: int) -> GpuPlacement:
-    """Place the hosts of a run on this machine's GPUs.
+    """Decide how many workers (hosts) to start on this machine's GPUs, and which share of a GPU each one gets.
 
     Raises
     ------
@@ -49,12 +49,12 @@ def place_locally(engine: Processes | Ray, nodes: int) -> GpuPlacement:
     machine = {"GPU": len(gpu.list_visible_gpus())}
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     placement = place_hosts([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, Ray) else 0.0)
-    _reject_too_many(placement, [machine])
+    _check_hosts_fit(placement, [machine])
     return placement
 
 
 def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None:
-    """Place the hosts of a run on the GPUs of the open Ray session; return None if `device: auto` finds none.
+    """Assign the workers (hosts) of a run to the GPUs of a Ray cluster. Return None if `device: auto` finds no GPU.
 
     A cluster gets `engine.capacity_timeout_s` seconds to add a machine with a GPU.
 
@@ -71,9 +71,11 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None
         if local:
             raise CapacityError("engine.device: PyTorch finds a GPU, but Ray does not; use `engine.kind: processes`")
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
-    if not local and not (hosts and engine.gpus_per_host):  # the placement depends on the machines that will join
-        wanted, each = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
-        count_hosts("auto", wanted, each, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice)
+    if not local and not (hosts and engine.gpus_per_host):  # The placement depends on the machines that will join.
+        max_hosts, gpus_per_host = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
+        count_hosts(
+            "auto", max_hosts, gpus_per_host, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice
+        )
     machines = _list_live_machines()
     placement = place_hosts(
         machines,
@@ -82,27 +84,28 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None
         engine.gpus_per_host,
         resources=engine.resources,
         class_hosts=sum(kind.hosts for kind in engine.classes),
-        spread=local or hosts is None,  # on a shared cluster, given numbers may leave room for other runs on purpose
+        spread=local or hosts is None,  # A given number of hosts may leave GPUs to other users on purpose.
     )
     if local:
-        _reject_too_many(placement, machines)
+        _check_hosts_fit(placement, machines)
     return placement
 
 
 def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: Notice) -> None:
-    """Report that GPUs stay idle if the run has too few nodes to use them all."""
-    if placement.idle and placement.hosts == nodes and (more := placement.idle // max(1, int(placement.reserved))):
+    """Warn if some GPUs stay idle because the clients are split into too few nodes (groups) to use them all."""
+    if (
+        placement.idle
+        and placement.hosts == nodes
+        and (extra_hosts := placement.idle // max(1, int(placement.reserved)))
+    ):
         idle = "1 GPU stays" if placement.idle == 1 else f"{placement.idle} GPUs stay"
         text = f"{idle} idle, because each host needs a node and engine.nodes is {nodes}"
-        notice(f"{text}; set `engine.nodes: {nodes + more}` to use every GPU", kind="device")
+        notice(f"{text}; set `engine.nodes: {nodes + extra_hosts}` to use every GPU", kind="device")
 
 
-def _reject_too_many(placement: GpuPlacement, machines: list[Machine]) -> None:
-    fitting, gpus = (
-        count_fitting_hosts(machines, placement.reserved),
-        sum(machine.get("GPU", 0) for machine in machines),
-    )
-    if fitting < placement.hosts:
+def _check_hosts_fit(placement: GpuPlacement, machines: list[Machine]) -> None:
+    if count_fitting_hosts(machines, placement.reserved) < placement.hosts:
+        gpus = sum(machine.get("GPU", 0) for machine in machines)
         raise CapacityError(
             f"engine.gpus_per_host: {placement.hosts} x {placement.reserved:g} GPUs do not fit on the {gpus:g} of this "
             "machine; leave out engine.hosts and engine.gpus_per_host, and fedsim starts as many hosts as fit"

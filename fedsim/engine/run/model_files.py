@@ -19,9 +19,10 @@ from fedsim.system.files import atomic_folder
 
 
 def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[Any]], folder: Path) -> None:
-    """Write `adapter/` for a LoRA model whose base is unchanged, and `merged/` where the pretrained base has changed.
+    """Export a fine-tuned model in the format of peft (`adapter/`) or as a complete model (`merged/`).
 
-    Other models need neither, because params.npz holds all that has trained.
+    A LoRA model whose base weights are unchanged is exported as an adapter. If the base has changed, the complete model
+    is exported. Other models are not exported, because params.npz holds all their trained parameters.
 
     Parameters
     ----------
@@ -33,15 +34,22 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
     if lora is None and not (isinstance(config, HuggingFace) and config.train != "head"):
         return
     layout = trainer.layout
-    first = trainer.to_state_dict(trainer.create_initial_model()) if lora is not None and layout.buffers.size else {}
+    initial = trainer.to_state_dict(trainer.create_initial_model()) if lora is not None and layout.buffers.size else {}
     # An adapter holds no running statistics of the base.
-    has_moved = any(not np.array_equal(first[name], arrays[name]) for name in layout.buffers.names if name in first)
+    have_buffers_changed = any(
+        not np.array_equal(initial[name], arrays[name]) for name in layout.buffers.names if name in initial
+    )
     for name in (ADAPTER, MERGED):  # A resumed run replaces its earlier result.
         shutil.rmtree(folder / name, ignore_errors=True)
-    if lora is not None and not lora.moves_base and not has_moved and fits_in_adapter(config, trainer.module):
-        with atomic_folder(folder / ADAPTER) as new:
-            write_adapter(config, trainer.module, arrays, new)
+    if (
+        lora is not None
+        and not lora.moves_base
+        and not have_buffers_changed
+        and fits_in_adapter(config, trainer.module)
+    ):
+        with atomic_folder(folder / ADAPTER) as staging:
+            write_adapter(config, trainer.module, arrays, staging)
         return
     labels = getattr(experiment.data, "values", None)
-    with atomic_folder(folder / MERGED) as new:
-        write_merged(config, trainer.create_module(), arrays, [] if labels is None else [*map(str, labels)], new)
+    with atomic_folder(folder / MERGED) as staging:
+        write_merged(config, trainer.create_module(), arrays, [] if labels is None else [*map(str, labels)], staging)

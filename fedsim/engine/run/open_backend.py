@@ -1,4 +1,4 @@
-"""Open and close the back end that a scenario asks for."""
+"""Start the back end on which a run's clients train (serial, processes, Ray or Flower), and its training loop."""
 
 from __future__ import annotations
 
@@ -56,23 +56,22 @@ def open_grid(
     """
     require_device(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_notice)
-    need = check_memory(experiment, folder)
-    engine, why = experiment.scenario.engine, ""
+    state_estimate = check_memory(experiment, folder)
+    engine, reason = experiment.scenario.engine, ""
     if isinstance(engine, Auto):
-        engine, why = choose_engine(experiment, engine)
-        log.info("engine: %s", why)
-    with _open(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
-        if need is not None and need.tier == CLUSTER_RAM:
+        engine, reason = choose_engine(experiment, engine)
+        log.info("engine: %s", reason)
+    with _open_engine(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
+        if state_estimate is not None and state_estimate.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 
             assert isinstance(grid, RayGrid)
-            check_machines(experiment, need, grid.hosts.list_machines())
-        grid.chosen, grid.footprint = why, estimate_footprint(experiment, need)
+            check_machines(experiment, state_estimate, grid.hosts.list_machines())
+        grid.chosen, grid.footprint = reason, estimate_footprint(experiment, state_estimate)
         yield grid
 
 
-@contextmanager
-def _open(
+def _open_engine(
     experiment: Experiment,
     engine: Serial | Processes | Ray | Flower,
     folder: Path,
@@ -80,24 +79,20 @@ def _open(
     notice: Notice,
     flower: FlowerGrid | None,
     fork_server: ForkServer | None,
-) -> Iterator[NodeGrid]:
+) -> AbstractContextManager[NodeGrid]:
     memory_folder = None
     if (experiment.memories or experiment.state_size) and experiment.scenario.memory.tier == "disk":
         memory_folder = folder.absolute() / "memory"  # Hosts may have another working directory.
         memory_folder.mkdir(exist_ok=True)
-    opened: AbstractContextManager[NodeGrid]
     if isinstance(engine, Serial):
-        opened = _open_serial(experiment, memory_folder)
-    elif isinstance(engine, Processes):
-        opened = _open_processes(experiment, engine, memory_folder, fork_server, notice)
-    elif isinstance(engine, Ray):
-        opened = _open_ray(experiment, engine, memory_folder, folder, ray, notice)
-    else:
-        from fedsim.engine.run.flower_simulation import open_flower
+        return _open_serial(experiment, memory_folder)
+    if isinstance(engine, Processes):
+        return _open_processes(experiment, engine, memory_folder, fork_server, notice)
+    if isinstance(engine, Ray):
+        return _open_ray(experiment, engine, memory_folder, folder, ray, notice)
+    from fedsim.engine.run.flower_simulation import open_flower
 
-        opened = open_flower(experiment, folder, flower, notice)
-    with opened as grid:
-        yield grid
+    return open_flower(experiment, folder, flower, notice)
 
 
 @contextmanager
@@ -123,8 +118,8 @@ def _open_processes(
     from fedsim.backends.processes.grid import ProcessGrid
 
     plan, nodes = experiment.host_plan(memory_folder=memory_folder), experiment.num_nodes
-    asked = engine.hosts or DEFAULT_HOSTS
-    hosts = min(nodes, count_usable_cores() if asked == "auto" else asked)
+    requested_hosts = engine.hosts or DEFAULT_HOSTS
+    hosts = min(nodes, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
     if plan.device == "cuda":
         placement, gpus = place_locally(engine, nodes), gpu.list_visible_gpus()
         report_idle_gpus(placement, nodes, notice)
@@ -161,10 +156,10 @@ def _open_ray(
     local = engine.address == "local"
     on_gpu = (experiment.device if local else requested_device(engine)) != "cpu"
     nodes = experiment.num_nodes - sum(len(kind.nodes) for kind in engine.classes)
-    asked = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
-    cores = 1 if asked == "auto" else min(asked, experiment.num_nodes)
+    requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
+    cores = 1 if requested_hosts == "auto" else min(requested_hosts, experiment.num_nodes)
     if on_gpu and local:
-        cores = place_locally(engine, nodes).hosts  # also rejects hosts that do not fit, before Ray starts
+        cores = place_locally(engine, nodes).hosts  # This also rejects hosts that do not fit, before Ray starts.
     with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
         from fedsim.backends.ray.cluster import count_hosts
         from fedsim.backends.ray.grid import RayGrid
@@ -174,7 +169,13 @@ def _open_ray(
         timeout_s = engine.capacity_timeout_s
         if placement is None:
             hosts = count_hosts(
-                asked, nodes, 0.0, engine.resources, classes=engine.classes, capacity_s=timeout_s, notice=notice
+                requested_hosts,
+                nodes,
+                0.0,
+                engine.resources,
+                classes=engine.classes,
+                capacity_s=timeout_s,
+                notice=notice,
             )
         else:
             report_idle_gpus(placement, experiment.num_nodes, notice)
@@ -202,8 +203,8 @@ def open_loop(experiment: Experiment, environment: Environment, overlap: Executo
 
     Parameters
     ----------
-    overlap : a thread in which the driver evaluates while the next round trains.
-    common : the arguments of `RoundLoop`.
+    overlap : a thread that evaluates the model while the next round trains. None evaluates between the rounds.
+    common : the other arguments of `RoundLoop`.
     """
     if isinstance(experiment.scenario.strategy, PeerRule):
         from fedsim.engine.gossip.loop import GossipLoop
@@ -224,15 +225,20 @@ def open_loop(experiment: Experiment, environment: Environment, overlap: Executo
 
 
 def with_round_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeGrid) -> NodeGrid:
-    """Wrap the grid so that one host runs several rounds per call, if stateless clients train one at a time."""
+    """Speed up runs in which only one client trains per round, by letting one worker run many rounds per message.
+
+    The back end `grid` is returned unchanged for other runs, and if the clients keep state or the strategy is a plugin.
+    """
     from fedsim.backends.hosted_grid import HostedGrid
 
     scenario = experiment.scenario
-    alone = scenario.participation.in_turn and not experiment.keeps and not isinstance(scenario.strategy, PluginConfig)
-    if not alone or not isinstance(grid, HostedGrid) or not isinstance(strategy, RuleStrategy):
+    is_sequential = (
+        scenario.participation.in_turn and not experiment.keeps and not isinstance(scenario.strategy, PluginConfig)
+    )
+    if not is_sequential or not isinstance(grid, HostedGrid) or not isinstance(strategy, RuleStrategy):
         return grid
     from fedsim.server.round_blocks import BlockGrid
 
-    ahead = BlockGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
-    ahead.device = grid.device
-    return ahead
+    block_grid = BlockGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
+    block_grid.device = grid.device
+    return block_grid

@@ -16,17 +16,17 @@ def keep_code(folder: RunFolder, scenario: Scenario) -> None:
     """Copy the Python files of the scenario's plugins into the run folder, as a record of the code that ran."""
     folder.get_path(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
     for name, path in collect_plugin_sources(scenario).items():
-        place = folder.get_path(CODE) / name
+        copy = folder.get_path(CODE) / name
         with reporting_disk_errors(folder.path):
-            place.parent.mkdir(parents=True, exist_ok=True)
-            atomic_write(place, Path(resolve_local_path(path)).read_bytes())
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            atomic_write(copy, Path(resolve_local_path(path)).read_bytes())
 
 
-def keep_traceback(folder: RunFolder, error: FedsimError, bound_for: Path | None = None) -> None:
+def keep_traceback(folder: RunFolder, error: FedsimError, destination: Path | None = None) -> None:
     """Write the traceback of a plugin's error to error.log, and add that path to the error's message.
 
-    `bound_for` is the folder's final location, if the run is on another machine.
+    `destination` is the folder's final location, if the run is on another machine.
     """
     if error.details and folder.holds_lock():
         atomic_write(folder.get_path(ERROR_LOG), error.details.encode("utf-8", "replace"))
-        error.args = (f"{error}; the traceback is in {(bound_for or folder.path) / ERROR_LOG}",)
+        error.args = (f"{error}; the traceback is in {(destination or folder.path) / ERROR_LOG}",)

@@ -1,4 +1,4 @@
-"""Back up a run's previous result, so that a resumed session that makes no progress loses nothing."""
+"""Back up a run's results before it is resumed, so that nothing is lost if the resumed run fails early."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedsim.engine.checkpoint import local as checkpoint
+from fedsim.engine.checkpoint.local import FOLDER
 from fedsim.engine.run.checksums import FILES, file_checksums, has_rounds_csv_changed
 from fedsim.engine.run.folder import CLIENTS, KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, FolderNote
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
@@ -29,10 +29,9 @@ REWRITTEN = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, CLIENTS)
 
 @dataclass(frozen=True)
 class PreviousResult:
-    """The previous result of a run: its summary, and a backup of the files that a resumed session overwrites.
+    """The results that a run had before it was resumed: its summary, and a backup of the files that are overwritten.
 
-    The backup stays in the folder `KEPT` until that session ends. If the session is killed, the next one finds it
-    there.
+    The backup stays in a subfolder until the resumed run ends. If that run is killed, the next resume finds it there.
     """
 
     summary: Mapping[str, Any]
@@ -40,52 +39,58 @@ class PreviousResult:
 
     @classmethod
     def back_up(cls, folder: Path) -> PreviousResult | None:
-        """Back up the result in a folder and return it. Return None if the folder has no result yet."""
+        """Back up the results in a run folder and return the backup. Return None if the folder has no results yet."""
         summary, kept = read_summary(folder), folder / KEPT
         if not summary:
             return None
-        now = (folder / SUMMARY).read_bytes()
-        if not (kept / SUMMARY).is_file() or (kept / SUMMARY).read_bytes() != now:
+        summary_bytes = (folder / SUMMARY).read_bytes()
+        if not (kept / SUMMARY).is_file() or (kept / SUMMARY).read_bytes() != summary_bytes:
             remove_backup(folder)
             # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
             if "folder" not in summary and has_rounds_csv_changed(folder, summary):
                 return None
-            with atomic_folder(kept) as new:
+            with atomic_folder(kept) as staging:
                 for name in (*REWRITTEN, SUMMARY):
                     if (folder / name).is_file():
-                        shutil.copyfile(folder / name, new / name)
+                        shutil.copyfile(folder / name, staging / name)
         return cls(summary, kept)
 
     @property
     def rounds(self) -> int:
-        """The number of rounds that were completed."""
+        """The number of rounds that the run had completed before it was resumed."""
         return int(self.summary.get("rounds", 0))
 
     @property
     def planned_rounds(self) -> int:
-        """The number of rounds that the run's scenario asked for."""
+        """The number of rounds that the run's scenario asked for before it was resumed."""
         return int(FolderNote.read(self.kept).scenario["rounds"])
 
     def is_further_than(self, rounds: int, status: str) -> bool:
-        """Return whether this result has more rounds than another. On a tie, a finished result beats an unfinished."""
+        """Return whether the backup got further than a run that ended with `status` after `rounds` rounds.
+
+        With equal numbers of rounds, a finished run counts as further than an unfinished one.
+        """
         return (rounds, status in FINISHED) < (self.rounds, self.summary.get("status") in FINISHED)
 
     def restore(self, folder: Path) -> dict[str, Any]:
-        """Restore the backup and return its summary. Newer checkpoints stay, and are added to its checksums."""
+        """Copy the backed-up results into the run folder, and return their summary.
+
+        Newer checkpoints stay, and their checksums are added to the summary.
+        """
         for name in REWRITTEN:
             if (self.kept / name).is_file():
                 atomic_write(folder / name, (self.kept / name).read_bytes())
-        sealed = self.summary.get(FILES)
-        if not isinstance(sealed, Mapping) or altered(folder / SUMMARY):  # A new checksum would hide the alteration.
+        checksums = self.summary.get(FILES)
+        if not isinstance(checksums, Mapping) or altered(folder / SUMMARY):  # A new checksum would hide the alteration.
             return dict(self.summary)
-        saved = f"{checkpoint.FOLDER}/"
-        files = {name: digest for name, digest in sealed.items() if not name.startswith(saved)}
-        files |= {name: digest for name, digest in file_checksums(folder).items() if name.startswith(saved)}
+        checkpoint_prefix = f"{FOLDER}/"
+        files = {name: digest for name, digest in checksums.items() if not name.startswith(checkpoint_prefix)}
+        files |= {name: digest for name, digest in file_checksums(folder).items() if name.startswith(checkpoint_prefix)}
         return write_summary(folder / SUMMARY, {**self.summary, FILES: files})
 
 
 def remove_backup(folder: Path) -> None:
-    """Remove the backup of the previous result."""
+    """Delete the backup of a run's earlier results, which is made when the run is resumed."""
     shutil.rmtree(folder / KEPT, ignore_errors=True)
 
 
@@ -100,20 +105,22 @@ def lost_rounds_warning(store: str | Path, count: int) -> str:
 def resend_rounds(
     store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
 ) -> int:
-    """Write the rounds of a finished run that the database lacks, with a warning. Return their number.
+    """Write to the database the rounds of a finished run that it has lost, log a warning, and return their number.
 
-    With `rewrite_all`, the previous result was restored, and all its rounds replace what was reported since.
+    With `rewrite_all`, all rounds are written without a warning. This is used after a backup has been restored.
     """
-    again = rounds if rewrite_all else find_missing_rounds(store, started.run, rounds)
-    if not again:
+    missing = rounds if rewrite_all else find_missing_rounds(store, started.run, rounds)
+    if not missing:
         return 0
     try:
-        with Store(store) as opened:
-            opened.write([started, *again, ended])
+        with Store(store) as database:
+            database.write([started, *missing, ended])
     except Exception as error:  # No database error should fail a finished run.
         rows = Path(started.folder) / ROUNDS
-        log.warning("the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(again), rows, error)
+        log.warning(
+            "the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(missing), rows, error
+        )
     else:
         if not rewrite_all:
-            log.warning("%s", lost_rounds_warning(store, len(again)))
-    return len(again)
+            log.warning("%s", lost_rounds_warning(store, len(missing)))
+    return len(missing)

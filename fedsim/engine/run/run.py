@@ -26,6 +26,7 @@ from fedsim.engine.run.folder import (
     PARAMS,
     ROUNDS,
     PreviousRun,
+    RunFolder,
     create,
     read_previous_run,
     reject_changed_overrides,
@@ -69,6 +70,14 @@ class Run:
     folder : the absolute path of the run folder.
     store : the absolute path or URL of the database that holds its metrics.
     summary : the content of summary.json.
+
+    Examples
+    --------
+    ::
+
+        run = fedsim.run("scenarios/quickstart.yaml", rounds=20)
+        print(run.status, run.final["test_accuracy"])
+        run.plot().savefig("curves.png")
     """
 
     id: str
@@ -78,7 +87,7 @@ class Run:
 
     @classmethod
     def of(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
-        """Create the result of a finished session."""
+        """Create a `Run` from a `RunSession` that has ended and from the summary that it wrote."""
         return cls(session.run_id, session.folder.path.absolute(), session.store, summary)
 
     @property
@@ -88,7 +97,7 @@ class Run:
 
     @property
     def final(self) -> Mapping[str, float]:
-        """The metrics of the last evaluation."""
+        """The metrics of the run's last evaluation by name, such as `test_accuracy`."""
         final: Mapping[str, float] = self.summary["final"]
         return final
 
@@ -126,7 +135,8 @@ class Run:
         """
         if self.summary["strategy"] == "gossip":
             raise ScenarioError(
-                f"strategy: in gossip, a client's model is its row of `nodes` in {self.folder / PARAMS}"
+                "strategy: client_params is not available for gossip; "
+                f"read the client's row of the array `nodes` in {self.folder / PARAMS}"
             )
         personalized = "personal_tensors" in self.summary
         return read_client_model(self.folder, client, self.summary["clients"], personalized=personalized)
@@ -138,10 +148,8 @@ class Run:
         return plot_run(self.summary, self.rounds)
 
     def __repr__(self) -> str:
-        about = self.summary
-        return (
-            f"Run({self.id}, {about.get('name')}, {self.status} after {about.get('rounds', 0)} rounds, {self.folder})"
-        )
+        name, rounds = self.summary.get("name"), self.summary.get("rounds", 0)
+        return f"Run({self.id}, {name}, {self.status} after {rounds} rounds, {self.folder})"
 
     def _repr_html_(self) -> str:
         from fedsim.analysis.notebook import render_run_html
@@ -173,7 +181,7 @@ def execute(
     data, inputs, ray : let many runs share the loaded data, the hashes of the input files, and an open Ray session.
     flower : the grid of the Flower app that contains this run.
     fork_server : a fork server for host processes that is already running.
-    at : is called before each phase of each round.
+    on_phase : is called before each phase of each round, with the phase's name and the round.
     callbacks : the user's callbacks.
 
     Raises
@@ -212,16 +220,22 @@ def open_new_run(
     signals: StopSignals | None = None,
     **options: Any,
 ) -> Iterator[RunSession]:
-    """Create and lock the folder of a new run, and yield its session. The caller runs the session."""
+    """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
     require_device(scenario.engine)
     experiment = build(scenario, data, inputs)
-    check_checkpoint_path(scenario)  # before the run folder is created
+    check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slug(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    folder = create(out, default, overwrite=overwrite)
-    try:
+    with _holding_folder(create(out, default, overwrite=overwrite), options.get("bound_for")) as folder:
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
+
+
+@contextmanager
+def _holding_folder(folder: RunFolder, destination: Path | None) -> Iterator[RunFolder]:
+    """Yield a locked run folder and unlock it afterward. If a plugin fails meanwhile, save its traceback there."""
+    try:
+        yield folder
     except FedsimError as error:
-        keep_traceback(folder, error, options.get("bound_for"))
+        keep_traceback(folder, error, destination)
         raise
     finally:
         folder.release()
@@ -247,8 +261,8 @@ def resume(
     ----------
     rounds : a larger number of rounds. No other change to the scenario is allowed.
     strict : whether to reject, rather than warn about, software or hardware that may change the results.
-    unchanged : overrides that the caller passes again, and that must match the run's scenario.
-    sinks, data, ray, at : as for `execute`.
+    repeated_overrides : overrides that the caller passes again, and that must match the run's scenario.
+    sinks, data, ray, on_phase : as for `execute_run`.
 
     Raises
     ------
@@ -272,35 +286,41 @@ def open_existing_run(
     unchanged: Overrides = (),
     **options: Any,
 ) -> Iterator[RunSession | Run]:
-    """Lock a run's folder, and yield a session that resumes it, or its `Run` if it is finished. See `resume`."""
+    """Lock a run's folder, and yield a `RunSession` that resumes the run. If the run is finished, yield its `Run`.
+
+    The parameters and the errors are those of `resume`.
+    """
     # Check this first, because locking creates the file.
-    killed = os.path.exists(place_of(path) / LOCK)  # If so, the summary may be that of a previous result.
-    folder = reopen(path)
-    try:
+    was_killed = os.path.exists(place_of(path) / LOCK)  # If so, the summary may be that of a previous result.
+    with _holding_folder(reopen(path), options.get("bound_for")) as folder:
         remove_temporaries(folder.path)  # With the lock held, no other process is writing them.
-        past = read_previous_run(folder.path)
-        reject_changed_overrides(folder.path, past.scenario, unchanged)
-        scenario = past.scenario if rounds is None else past.with_rounds(rounds)
+        previous = read_previous_run(folder.path)
+        reject_changed_overrides(folder.path, previous.scenario, unchanged)
+        scenario = previous.scenario if rounds is None else previous.with_rounds(rounds)
         summary = read_summary(folder.path)
         finished = summary.get("status") in FINISHED and summary.get("rounds", 0) >= scenario.rounds
         if finished or summary.get("status") in ("stopped", "diverged"):
             store = store_of(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
             if summary.get("store") and options.get("bound_for") is None:
-                resend_rounds(store, *_rebuild_events(past, folder.path, store, summary))
+                resend_rounds(store, *_rebuild_events(previous, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
-            yield Run(past.run, folder.path.absolute(), store, summary)
+            yield Run(previous.run, folder.path.absolute(), store, summary)
             return
         require_device(scenario.engine)
-        with accepting_stored_input(old_release=past.is_old):  # The caller's `data` has today's reading of the files.
-            experiment = build(scenario, None if past.is_old else data, past.inputs)
-        doubts = check_frozen_weights(folder.path, past.frozen, experiment, "start a new run with `fedsim run`")
+        with accepting_stored_input(
+            old_release=previous.is_old
+        ):  # The caller's `data` has today's reading of the files.
+            experiment = build(scenario, None if previous.is_old else data, previous.inputs)
+        frozen_warnings = check_frozen_weights(
+            folder.path, previous.frozen, experiment, "start a new run with `fedsim run`"
+        )
         session = RunSession(
             experiment,
             folder,
-            past.run,
+            previous.run,
             signals or get_stop_signals(),
             fresh=False,
-            hash=past.hash,
+            hash=previous.hash,
             strict=strict,
             **options,
         )
@@ -309,56 +329,57 @@ def open_existing_run(
         else:
             check_checkpoint_path(scenario)
         # A strategy with internal state cannot use a checkpoint, although earlier releases wrote them.
-        barred = past.round_to_repeat(scenario) if scenario.strategy.resumable else 0
-        known = count_complete_rounds(folder.path / ROUNDS)
+        first_unusable = previous.round_to_repeat(scenario) if scenario.strategy.resumable else 0
+        recorded_rounds = count_complete_rounds(folder.path / ROUNDS)
         # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
-        before = known + 1 if barred is None else min(known + 1, barred)
-        session.saved = find_newest_checkpoint(session.checkpoints, past.run, past.hash, session.warn, before)
-        if session.saved is None and barred is None and list_checkpoints(session.checkpoints):
+        before = recorded_rounds + 1 if first_unusable is None else min(recorded_rounds + 1, first_unusable)
+        session.saved = find_newest_checkpoint(session.checkpoints, previous.run, previous.hash, session.warn, before)
+        if session.saved is None and first_unusable is None and list_checkpoints(session.checkpoints):
             raise NoCheckpointError(
-                f"{folder.path}: {ROUNDS} holds {known} complete rounds, fewer than any checkpoint needs; "
+                f"{folder.path}: {ROUNDS} holds {recorded_rounds} complete rounds, fewer than any checkpoint needs; "
                 "restore the file, or start again with `fedsim run --overwrite`"
             )
-        if session.saved is None and barred is None and past.expects_checkpoint(folder.path):
+        if session.saved is None and first_unusable is None and previous.expects_checkpoint(folder.path):
             raise NoCheckpointError(
                 f"{folder.path}: its checkpoints are gone; start again with `fedsim run --overwrite`"
             )
-        if session.saved is None and known:
-            can = scenario.strategy.resumable and not scenario.checkpoint
-            every = "; set `checkpoint: {every: N}` to let future runs resume where they stopped" if can else ""
-            session.warn(f"there is no checkpoint to resume from: the run begins again at round 1{every}")
-        if not killed and has_rounds_csv_changed(folder.path, summary):
+        if session.saved is None and recorded_rounds:
+            could_checkpoint = scenario.strategy.resumable and not scenario.checkpoint
+            advice = (
+                "; set `checkpoint: {every: N}` to let future runs resume where they stopped"
+                if could_checkpoint
+                else ""
+            )
+            session.warn(f"there is no checkpoint to resume from: the run begins again at round 1{advice}")
+        if not was_killed and has_rounds_csv_changed(folder.path, summary):
             session.warn(f"{ROUNDS} was altered after the run ended; its existing rows are kept as they are")
-        for line in (*past.corrected, *doubts):
+        for line in (*previous.corrected, *frozen_warnings):
             session.warn(line)
-        if past.unhashed:
-            session.warn(f"{', '.join(past.unhashed)}: not hashed when the run began, so changes cannot be detected")
+        if previous.unhashed:
+            session.warn(
+                f"{', '.join(previous.unhashed)}: not hashed when the run began, so changes cannot be detected"
+            )
         session.check_machine()
         yield session
-    except FedsimError as error:
-        keep_traceback(folder, error, options.get("bound_for"))
-        raise
-    finally:
-        folder.release()
 
 
 def _rebuild_events(
-    past: PreviousRun, folder: Path, store: str, summary: Mapping[str, Any]
+    previous: PreviousRun, folder: Path, store: str, summary: Mapping[str, Any]
 ) -> tuple[RunStarted, list[RoundDone], RunEnded]:
     """Rebuild the events of a finished run from its folder: its start, its rounds and its end."""
-    scenario = past.scenario
+    scenario = previous.scenario
     started = RunStarted(
-        run=past.run,
+        run=previous.run,
         name=scenario.name,
         strategy=scenario.strategy.name,
         seed=scenario.seed,
         num_clients=int(summary.get("clients", 0)),
         rounds=scenario.rounds,
         scenario=dump(scenario),
-        scenario_hash=past.hash,
+        scenario_hash=previous.hash,
         versions=summary.get("versions") or read_versions(),
         folder=os.path.abspath(folder),
         store=store,
     )
-    ended = RunEnded(run=past.run, status=str(summary["status"]), summary=summary)
-    return started, read_round_events(past.run, folder / ROUNDS), ended
+    ended = RunEnded(run=previous.run, status=str(summary["status"]), summary=summary)
+    return started, read_round_events(previous.run, folder / ROUNDS), ended

@@ -26,8 +26,7 @@ from fedsim.data.npz import Npz
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import find_target_warnings
-from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.checkpoint.local import VerifiedCheckpoint
+from fedsim.engine.checkpoint.local import VerifiedCheckpoint, find_newest_checkpoint, write
 from fedsim.engine.checkpoint.place import locate_checkpoints
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
@@ -88,23 +87,29 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 HURRY_S = 4.0
-"""The seconds that a host gets to save its nodes after a signal. The sender may kill the process after ten seconds."""
+"""The seconds that a worker gets to save its clients' state after Ctrl-C or SIGTERM. SIGKILL may follow after ten."""
 MAX_ROLLBACKS = 5
-"""The run fails after this many rollbacks without reaching a new round."""
+"""A run fails if it loses workers and returns to a checkpoint this many times without reaching a new round."""
 
 
 class RunSession:
-    """One execution of a run, from round 1 or from a checkpoint to its end.
+    """Executes a run from round 1 or from a checkpoint: starts the workers, trains, and writes the results.
 
     Parameters
     ----------
-    saved : the checkpoint to continue from; None starts at round 1.
-    fresh : whether the run is new, rather than resumed.
-    at : is called before each phase of a round and each step of a checkpoint. The profiler and the fault tests use it.
-    until : ends the session after this round, without changing the scenario.
+    experiment : the components of the run.
+    folder : the locked run folder.
+    run : the id of the run.
+    signals : handles Ctrl-C and SIGTERM.
+    sinks : additional receivers of the run's events.
+    restored_checkpoint : the checkpoint to continue from; None starts at round 1.
+    is_new : whether the run is new, rather than resumed.
+    ray, flower, fork_server : an open Ray session, Flower grid or fork server to use instead of starting one.
+    on_phase : is called before each phase of a round and each step of a checkpoint, for profiling and for fault tests.
+    stop_after_round : ends the training after this round, without changing the scenario.
     hash : the scenario's hash, if an earlier release computed it differently.
     callbacks : the user's callbacks.
-    bound_for : the folder's final location on another machine. Events stay buffered until it arrives there.
+    destination : the folder's final location on another machine. Events stay buffered until it arrives there.
     strict : whether to reject, rather than warn about, software or hardware that differs from the checkpoint's.
     """
 
@@ -150,8 +155,8 @@ class RunSession:
         self.store = resolve_run_store(
             folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent
         )
-        rows = (DatabaseSink if bound_for is None else SpoolOnlySink)(self.store, folder.path / SPOOL)
-        self.recorder = Recorder([rows, *sinks, *self.scenario.metrics.open(folder.path)])
+        database_sink = (DatabaseSink if bound_for is None else SpoolOnlySink)(self.store, folder.path / SPOOL)
+        self.recorder = Recorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)])
         self.loop: AnyRounds | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
         self.startup_s, self.peak = 0.0, 0
@@ -166,7 +171,7 @@ class RunSession:
 
     @property
     def completed_rounds(self) -> int:
-        """The number of completed rounds."""
+        """The number of rounds that the run has completed, including those before it was resumed."""
         return self.loop.last_round if self.loop else 0
 
     def run(self) -> dict[str, Any]:
@@ -182,26 +187,26 @@ class RunSession:
         kernel = self.experiment.trainer.plan.kernel
         write_note(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen, kernel)
         keep_code(self.folder, self.scenario)
-        (self.folder.path / CLIENTS).unlink(missing_ok=True)  # Only a session that ends in order writes it again.
+        (self.folder.path / CLIENTS).unlink(missing_ok=True)  # It is written again only if the run ends normally.
         data = self.experiment.data
         if isinstance(data, EncodedTable):
             atomic_write(self.folder.path / PREPROCESSING, json.dumps(data.describe_preprocessing(), indent=1).encode())
         status = "failed"
         error: BaseException | None = None
-        place = self.bound_for or self.folder.path
-        self.started = start_event(self.experiment, self.run_id, self.hash, place, self.store, text)
+        final_folder = self.bound_for or self.folder.path
+        self.started = start_event(self.experiment, self.run_id, self.hash, final_folder, self.store, text)
         self.recorder.emit(self.started)
-        for one in list_unhashable_objects(self.scenario):
-            self._emit_notice(f"{one}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
+        for item in list_unhashable_objects(self.scenario):
+            self._emit_notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):
                 self._emit_notice(line, kind="data")
-        with self.signals.handling(), ExitStack() as ending:
+        with self.signals.handling(), ExitStack() as shutdown:
             try:
-                # Again, because it turns a plain `KeyboardInterrupt` into `Stopped`.
+                # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
                 with self.signals.handling(), gpu.explaining_gpu_errors():
-                    status = yield from self._train(ending)
+                    status = yield from self._train(shutdown)
             except Stopped as stop:
                 status, error = "interrupted", stop
                 stop.args = (f"{stop.word} {self._describe_interruption()}",)
@@ -218,15 +223,18 @@ class RunSession:
             raise error
         return summary
 
-    def _train(self, ending: ExitStack) -> Suspendable[str]:
-        """Train and return the status. After the last round, signals are deferred until `ending` exits."""
+    def _train(self, shutdown: ExitStack) -> Suspendable[str]:
+        """Start the workers, run the rounds, and return the run's status.
+
+        After the last round, signals are deferred until `shutdown` exits.
+        """
         with ExitStack() as stack:
             grid = stack.enter_context(
                 open_grid(self.experiment, self.folder.path, self.ray, self._emit_notice, self.flower, self.fork_server)
             )
             requested, self.device = self.device, grid.device_name()
             if requested != "cpu":
-                self._check_machine(["device"])
+                self._compare_with_checkpoint(["device"])
             reported = appearing(*self.experiment.facts())
             self.csv = csv = RoundsCsv(self.folder.path / ROUNDS, columns(reported))
             stack.callback(csv.close)
@@ -244,7 +252,7 @@ class RunSession:
                 emit=self.recorder.emit,
                 csv=csv,
                 signals=self.signals,
-                checkpoint=self._save,
+                checkpoint=self._save_checkpoint,
                 at=self.at,
                 before_round=self._check_folder,
                 callbacks=self.callbacks,
@@ -260,14 +268,14 @@ class RunSession:
             try:
                 yield from self._train_with_rollback(loop)
                 # Shutting down hosts takes a while, and a signal could save nothing more.
-                ending.enter_context(self.signals.deferring())
+                shutdown.enter_context(self.signals.deferring())
             except KeyboardInterrupt:
                 if loop.last_round > 0:
                     with self.signals.deferring(), suppress(FedsimError):  # The signal may have stopped the hosts too.
                         grid.limit_waiting(HURRY_S)
                         loop.report_evaluations(wait=True)
                         if self.scenario.strategy.resumable:
-                            self._save()
+                            self._save_checkpoint()
                 raise
             finally:
                 self.peak = peak_rss_bytes()  # Measured while the hosts are still running.
@@ -289,32 +297,34 @@ class RunSession:
         return bool(every and last % every and last % self.scenario.evaluate.every == 0)
 
     def _train_with_rollback(self, loop: AnyRounds) -> Suspendable[None]:
-        """Train and fetch the final models. If a host is lost with its clients' state, roll back to a checkpoint."""
-        reached = -1  # The latest round in which a host was lost.
+        """Train and fetch the final models. If a worker fails with its clients' state, roll back to a checkpoint."""
+        last_failure_round = -1  # The latest round in which a host was lost.
         while True:
             try:
-                if reached >= 0:  # Inside the `try`, because another host may be lost during the restore.
+                if last_failure_round >= 0:  # Inside the `try`, because another host may be lost during the restore.
                     loop.grid.replace_lost()
                     self._restore(loop, self.saved, discard_later=True)
                 yield from loop.train(self.scenario.rounds, self.until)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
-                    self._save()
+                    self._save_checkpoint()
                 self.results = loop.collect_results()
                 self._write_client_models(loop)
                 return
             except HostLostError as error:
                 # Reaching a new round resets the count.
-                self.rollbacks = self.rollbacks + 1 if loop.last_round <= reached else 1
-                reached = max(reached, loop.last_round)
+                self.rollbacks = self.rollbacks + 1 if loop.last_round <= last_failure_round else 1
+                last_failure_round = max(last_failure_round, loop.last_round)
                 if self.rollbacks > MAX_ROLLBACKS:
                     raise
                 if self.scenario.strategy.resumable:  # This session may have written newer checkpoints.
-                    self.saved = checkpoint.find_newest_checkpoint(self.checkpoints, self.run_id, self.hash, self.warn)
-                back = self.saved.round if self.saved else 0
-                self._emit_notice(f"{error}; going back to round {back}", kind="rollback", round=loop.last_round + 1)
+                    self.saved = find_newest_checkpoint(self.checkpoints, self.run_id, self.hash, self.warn)
+                checkpoint_round = self.saved.round if self.saved else 0
+                self._emit_notice(
+                    f"{error}; going back to round {checkpoint_round}", kind="rollback", round=loop.last_round + 1
+                )
 
     def _write_client_models(self, loop: AnyRounds) -> None:
-        """Save the clients' personal tensors to clients.npy before the hosts are closed."""
+        """Save the clients' personalized tensors to clients.npy, while the workers that hold them still run."""
         if isinstance(loop, ServerLoop) and self.folder.holds_lock():
             models, count = loop.strategy.models(loop.progress.server), self.experiment.population.num_clients
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
@@ -325,9 +335,9 @@ class RunSession:
         `discard_later` says that later rounds may already have been run and reported.
         """
         # The initial state is also the template for reading a checkpoint.
-        first = RunState(loop.initial_progress(), EarlyStopping())
+        initial = RunState(loop.initial_progress(), EarlyStopping())
         plugins = [plugin.module for plugin in find_plugins(self.scenario).values()]
-        loop.restore(first if saved is None else saved.load_state(first, plugins))
+        loop.restore(initial if saved is None else saved.load_state(initial, plugins))
         loop.latest = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
         round = loop.last_round
         loop.schedule = loop.environment.hash_so_far(round)  # A hash cannot be rewound, so recompute it.
@@ -341,14 +351,14 @@ class RunSession:
             self.recorder.discard_after(self.run_id, max(round, self.previous.rounds if self.previous else 0))
             loop.csv.truncate(round)
 
-    def _save(self) -> None:
+    def _save_checkpoint(self) -> None:
         """Write a checkpoint. The metrics up to its round are flushed to rounds.csv and the database first."""
         assert self.loop is not None
         self.recorder.flush()
         self.loop.csv.sync()
         round, grid = self.loop.last_round, self.loop.grid
 
-        def nodes(folder: Path | CheckpointURL) -> Digests:
+        def save_nodes(folder: Path | CheckpointURL) -> Digests:
             if isinstance(folder, CheckpointURL):
                 upload_run_files(folder, self.folder.path, self.experiment.inputs)
             replies = grid.call_nodes("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
@@ -359,10 +369,10 @@ class RunSession:
                 for name, digest in digests.items()
             }
 
-        checkpoint.write(
+        write(
             self.checkpoints,
             self.loop.state,
-            nodes,
+            save_nodes,
             found=self.loop.latest,
             run=self.run_id,
             round=round,
@@ -388,34 +398,36 @@ class RunSession:
 
     def _report_changed_inputs(self) -> None:
         """Warn about input files that changed after the run read them."""
-        for one in self.experiment.inputs:
+        for file in self.experiment.inputs:
             try:
-                now = rehash_inputs([one])
+                now = rehash_inputs([file])
             except ScenarioError:  # A missing file does not invalidate a finished run.
                 self._emit_notice(
-                    f"{one}: can no longer be read; the run used the version that it read at the start", kind="input"
+                    f"{file}: can no longer be read; the run used the version that it read at the start", kind="input"
                 )
                 continue
-            for line in describe_input_changes([one], now):
+            for line in describe_input_changes([file], now):
                 self._emit_notice(
                     f"{line}; it changed during the run, but the run used the original version", kind="input"
                 )
 
     def warn(self, text: str) -> None:
-        """Emit a warning about the run's checkpoints or history."""
+        """Log a warning about the run's checkpoints or earlier results, and record it in the run's events."""
         self._emit_notice(text, kind="checkpoint")
 
     def check_machine(self) -> None:
-        """Compare software and hardware with the checkpoint's. GPUs are compared once the hosts have started.
+        """Warn if the software or hardware differs from that which wrote the checkpoint being resumed.
+
+        GPUs are compared later, once the workers have started.
 
         Raises
         ------
         ScenarioError : something differs, and the session is `strict`.
         """
         names = {*(self.saved.manifest.versions if self.saved else ()), *describe_machine(scenario=self.scenario)}
-        self._check_machine(sorted(names if self.device == "cpu" else names - {"device"}))
+        self._compare_with_checkpoint(sorted(names if self.device == "cpu" else names - {"device"}))
 
-    def _check_machine(self, names: Sequence[str]) -> None:
+    def _compare_with_checkpoint(self, names: Sequence[str]) -> None:
         before, now = self.saved.manifest.versions if self.saved else {}, describe_machine(self.device, self.scenario)
         for name in names if before else ():
             if before.get(name) != now.get(name):
@@ -430,14 +442,13 @@ class RunSession:
         loop, experiment, scenario = self.loop, self.experiment, self.scenario
         heuristics = experiment.told()[1].heuristics if loop else ()
         stop = scenario.stop if loop and status == "stopped" else None
+        # In gossip, no model is personalized, because there is no global model for it to differ from.
+        personal_names = experiment.trainer.personal_names if experiment.peer_plan is None else ()
+        gave_up = loop and stop and loop.early_stopping.stops_without_progress(stop, self.completed_rounds)
         return {
             "status": status,
             "reason": (loop.reason if loop else None) or error,
-            **(
-                {"gave_up": True}
-                if loop and stop and loop.early_stopping.stops_without_progress(stop, self.completed_rounds)
-                else {}
-            ),
+            **({"gave_up": True} if gave_up else {}),
             **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
             **({} if self.empty is None else {"empty": self.empty}),
             "run": self.run_id,
@@ -448,11 +459,11 @@ class RunSession:
             "rounds": self.completed_rounds,
             "scenario_hash": self.hash,
             **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
-            "inputs": [input_entry(one) for one in experiment.inputs],
-            **({"unhashed": list(bare)} if (bare := list_unhashable_objects(scenario)) else {}),
+            "inputs": [input_entry(file) for file in experiment.inputs],
+            **({"unhashed": list(unhashed)} if (unhashed := list_unhashable_objects(scenario)) else {}),
             "schedule_hash": loop.schedule.hexdigest() if loop else None,
             "params_sha256": params_sha256(self.results[1]) if self.results else None,
-            **({"personal_tensors": list(names)} if (names := self._list_personal_tensors()) else {}),
+            **({"personal_tensors": list(personal_names)} if personal_names else {}),
             "final": loop.latest["final"] if loop else {},
             **({"judged": dict(per_client.description)} if (per_client := experiment.judge) else {}),
             "probe": loop.latest["probe"] if loop else {},
@@ -466,15 +477,11 @@ class RunSession:
             "folder": os.path.abspath(self.bound_for or self.folder.path),
         }
 
-    def _list_personal_tensors(self) -> tuple[str, ...]:
-        """Return the tensors in which a client's model can differ from the server's. Gossip has no server model."""
-        return () if self.experiment.peer_plan is not None else self.experiment.trainer.personal_names
-
     def _describe_interruption(self) -> str:
         """Return how far an interrupted run got, and the command that resumes it."""
-        done = self.completed_rounds
-        when = f"after round {done} of {self.scenario.rounds}" if done else "before the first round was done"
-        if self.previous is None or not self.previous.is_further_than(done, "interrupted"):
+        completed = self.completed_rounds
+        when = f"after round {completed} of {self.scenario.rounds}" if completed else "before the first round was done"
+        if self.previous is None or not self.previous.is_further_than(completed, "interrupted"):
             effect = "continues the run" if self.scenario.strategy.resumable else "begins again at round 1"
             return f"{when}; fedsim resume {self.folder.path} {effect}"
         previous = f"{self.previous.summary['status']} after {self.previous.rounds} rounds"
@@ -486,29 +493,33 @@ class RunSession:
 
         If a previous result got further, it is restored instead. If the folder's lock was lost, no file is written.
         """
-        path, left = self.folder.path, None
-        held = self.folder.holds_lock()
-        back = held and self.previous is not None and self.previous.is_further_than(summary["rounds"], status)
-        if back and self.previous is not None and self.started is not None:
+        path, unconfirmed_rounds = self.folder.path, None
+        holds_lock = self.folder.holds_lock()
+        restores_backup = (
+            holds_lock and self.previous is not None and self.previous.is_further_than(summary["rounds"], status)
+        )
+        if restores_backup and self.previous is not None and self.started is not None:
             before = replace(self.scenario, rounds=self.previous.planned_rounds)
             self.started = replace(self.started, rounds=before.rounds, scenario=dump(before))
             summary = self.previous.restore(path)
             status = str(summary["status"])
-        elif held:
-            summary, left = self._write(summary)
+        elif holds_lock:
+            summary, unconfirmed_rounds = self._write_results(summary)
         self.recorder.emit(RunEnded(run=self.run_id, status=status, summary=summary))
         self.recorder.close()
         # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
         if self.started is not None and (path / ROUNDS).is_file() and not (path / SPOOL).exists():
-            left = read_round_events(self.run_id, path / ROUNDS) if left is None else left
-            if left:
+            unconfirmed_rounds = (
+                read_round_events(self.run_id, path / ROUNDS) if unconfirmed_rounds is None else unconfirmed_rounds
+            )
+            if unconfirmed_rounds:
                 ended = RunEnded(run=self.run_id, status=status, summary=summary)
-                resend_rounds(self.store, self.started, left, ended, rewrite_all=back)
-        if held:
+                resend_rounds(self.store, self.started, unconfirmed_rounds, ended, rewrite_all=restores_backup)
+        if holds_lock:
             remove_backup(path)
         return summary
 
-    def _write(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
+    def _write_results(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
         """Write the parameters, resend the rounds that the database lost, and write the summary.
 
         Return the summary, and the rounds whose presence in the database must be checked again.
@@ -519,16 +530,16 @@ class RunSession:
                 self.folder.write_params(self.results[0])
                 write_model_files(self.experiment, self.results[0], path)
             self.recorder.flush()
-            known = read_round_events(self.run_id, path / ROUNDS)
-            found = find_missing_rounds(self.store, self.run_id, known) if self.bound_for is None else []
-            again = found or []
-            if again:
-                self._emit_notice(lost_rounds_warning(self.store, len(again)), kind="store")
-                for event in again:
+            all_rounds = read_round_events(self.run_id, path / ROUNDS)
+            missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.bound_for is None else []
+            resent = missing or []
+            if resent:
+                self._emit_notice(lost_rounds_warning(self.store, len(resent)), kind="store")
+                for event in resent:
                     self.recorder.emit(event)
-            summary = write_summary(path / SUMMARY, {**summary, "told_again": len(again), FILES: file_checksums(path)})
+            summary = write_summary(path / SUMMARY, {**summary, "told_again": len(resent), FILES: file_checksums(path)})
         except BaseException:  # For example a full disk. The database still learns that the run has ended.
             self.recorder.emit(RunEnded(run=self.run_id, status=str(summary["status"]), summary=summary))
             self.recorder.close()
             raise
-        return summary, [] if found == [] else known
+        return summary, [] if missing == [] else all_rounds
