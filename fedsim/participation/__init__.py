@@ -1,4 +1,7 @@
-"""Client availability and sampling. The process is seeded, so all strategies of a comparison see the same clients."""
+"""Client availability and client sampling: which clients take part in each round.
+
+The choice depends only on the seed, so all strategies of a comparison get the same clients.
+"""
 
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import laws

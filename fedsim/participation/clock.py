@@ -1,4 +1,4 @@
-"""The virtual clock: how long a round would take, and which clients would miss the deadline (stragglers).
+"""Simulated time: how long a round takes, and which clients miss the deadline (stragglers).
 
 No real time passes. A client's completion time is bytes_down / down + steps / steps_per_s + bytes_up / up, multiplied
 by exp(jitter z), where z is a new standard normal draw for each round and client.
@@ -17,14 +17,16 @@ from fedsim.core.rng import Mask, digest, uniforms
 
 @dataclass(frozen=True, eq=False)
 class RoundArrivals:
-    """The outcome for the clients selected in a round. Each client is in exactly one array; ids are ascending.
+    """Which of a round's selected clients replied in time, and how long the round took in simulated time.
+
+    Each selected client is in exactly one of the three arrays, which are sorted.
 
     Attributes
     ----------
-    kept : the clients whose replies count.
+    kept : the clients whose updates the server accepts.
     late : the clients that missed the deadline.
     surplus : the clients that met the deadline, but replied after the server had enough replies.
-    seconds : the virtual duration of the round; 0 if no client was selected.
+    seconds : the simulated duration of the round; 0 if no client was selected.
     """
 
     kept: Ids
@@ -35,9 +37,10 @@ class RoundArrivals:
 
 @dataclass(frozen=True, eq=False)
 class VirtualClock:
-    """The virtual clock of a population of devices. Speeds have shape (N,); results depend only on (seed, round).
+    """Simulates how long clients take to download, train and upload, and which of them miss the deadline.
 
-    `size` is the number of replies that a round needs, if the process selects a fixed number of clients.
+    Each speed has one entry per client. The results depend only on the seed and the round. `size` is the number of
+    replies that end a round, if the participation process selects a fixed number of clients.
     """
 
     seed: int
@@ -51,7 +54,7 @@ class VirtualClock:
 
     @property
     def can_drop_clients(self) -> bool:
-        """Whether a selected client can be dropped. If so, the process's p_i are not the run's actual probabilities."""
+        """Whether a deadline or over-selection can discard replies, which lowers the participation probabilities."""
         return self.deadline_s is not None or self.invite > 1
 
     def compute_completion_seconds(
@@ -62,7 +65,10 @@ class VirtualClock:
         bytes_down: npt.ArrayLike,
         bytes_up: npt.ArrayLike,
     ) -> Vector:
-        """Return each client's seconds from selection to reply. Steps and bytes are per client, or one number."""
+        """Return the simulated seconds that each client needs to download, train and upload in a round.
+
+        The steps and the bytes are each either one number or one number per client.
+        """
         seconds = (
             np.asarray(bytes_down, dtype=np.float64) / self.down_bytes_per_s[clients]
             + np.asarray(steps, dtype=np.float64) / self.steps_per_s[clients]
@@ -73,11 +79,13 @@ class VirtualClock:
         return np.asarray(seconds, dtype=np.float64)
 
     def draw_jitter(self, round: int, clients: Ids) -> Vector:
-        """Return the random factor exp(jitter z) of each client's time."""
+        """Return the log-normal random factor that multiplies each client's completion time in a round."""
         return np.exp(self.jitter * _draw_normals(self.seed, round, clients))
 
     def count_needed_replies(self, num_invited: int) -> int:
-        """Return how many replies end a round: `size`, or else floor(invited / invite), and at least one.
+        """Return how many replies the server waits for before it ends a round with over-selection.
+
+        This is the target cohort size if there is one. Otherwise it is floor(invited / invite), but at least one.
 
         >>> VirtualClock(1, *[np.ones(20)] * 3, invite=1.3).count_needed_replies(13)
         10
@@ -98,28 +106,31 @@ class VirtualClock:
         bytes_up: npt.ArrayLike,
         silent: Mask | None = None,
     ) -> RoundArrivals:
-        """Decide whose replies count. Ties go to the smaller id, and a reply exactly at the deadline counts.
+        """Simulate when the invited clients reply, and classify each reply as accepted, late or surplus.
 
-        `silent` masks the invited clients whose reply never arrives. They are returned in `kept`, so that the engine
-        counts their faults.
+        Ties go to the smaller client ID, and a reply exactly at the deadline is accepted. `silent` masks the invited
+        clients whose reply never arrives. They are returned as accepted, so that the engine counts their faults.
         """
-        needed = self.compute_completion_seconds(round, invited, steps, bytes_down, bytes_up)
-        in_time = needed <= (np.inf if self.deadline_s is None else self.deadline_s)
-        order = np.lexsort((invited, needed))
-        gone = np.zeros(len(invited), bool) if silent is None else silent & in_time
-        order = order[(in_time & ~gone)[order]]
-        first = order[: self.count_needed_replies(len(invited))]
-        kept = gone.copy()
-        kept[first] = True
-        # The last reply that counts ends the round. With too few replies, the server waits until the deadline.
-        if len(first) == self.count_needed_replies(len(invited)) or self.deadline_s is None:
-            seconds = float(needed[first].max(initial=0.0))
+        completion_s = self.compute_completion_seconds(round, invited, steps, bytes_down, bytes_up)
+        in_time = completion_s <= (np.inf if self.deadline_s is None else self.deadline_s)
+        order = np.lexsort((invited, completion_s))
+        lost = np.zeros(len(invited), bool) if silent is None else silent & in_time
+        order = order[(in_time & ~lost)[order]]
+        fastest = order[: self.count_needed_replies(len(invited))]
+        accepted = lost.copy()
+        accepted[fastest] = True
+        # The last accepted reply ends the round. With too few replies, the server waits until the deadline.
+        if len(fastest) == self.count_needed_replies(len(invited)) or self.deadline_s is None:
+            seconds = float(completion_s[fastest].max(initial=0.0))
         else:
             seconds = self.deadline_s
-        return RoundArrivals(invited[kept], invited[~in_time], invited[in_time & ~kept], seconds)
+        return RoundArrivals(invited[accepted], invited[~in_time], invited[in_time & ~accepted], seconds)
 
 
 def _draw_normals(seed: int, round: int, clients: Ids) -> Vector:
-    """Return a standard normal draw per client (Box and Muller 1958), independent of the other clients given."""
+    """Return one standard normal number per client, which depends only on the seed, the round and the client's ID.
+
+    This uses the transform of Box and Muller (1958).
+    """
     radius, angle = (uniforms(digest(seed, "devices.jitter", round), clients, part) for part in (0, 1))
     return np.asarray(np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle), dtype=np.float64)

@@ -1,4 +1,4 @@
-"""The base class of the section `participation:`: a frozen config that builds a participation process."""
+"""The base class for the `participation:` section, which configures client availability and sampling."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ from fedsim.participation.select import Select
 
 @dataclass(frozen=True, kw_only=True)
 class Participation(ABC):
-    """The options of a participation process. Each subclass has a field `kind` with its name in the scenario.
+    """Base class for the options of a participation process, which decides which clients take part in each round.
 
-    A subclass implements `bare`. `process` then applies `modulate` and `select`.
+    A subclass sets `kind` to its name in a scenario and implements `bare`. The method `process` builds that process and
+    applies `modulate` and `select` to it. For example: `participation: {kind: bernoulli, probabilities: 0.1}`.
     """
 
     kind: str
-    """The name of this process."""
+    """The name that selects this participation process in a scenario."""
 
     modulate: AnyModulation | None = field(default=None, metadata=LATER, repr=False)
     """How the participation probabilities vary from round to round; null keeps them constant."""
     select: Select | None = field(default=None, metadata=LATER, repr=False)
-    """How many of the available clients the server samples; null takes all of them."""
+    """Sample a fixed number of the available clients in each round, for example `{size: 10}`. With null, all available
+    clients take part."""
 
     def process(self, world: World) -> Process:
-        """Build the process, with modulation and client sampling applied.
+        """Build the participation process, including time-varying probabilities and client sampling if they are set.
 
         Parameters
         ----------
@@ -45,7 +47,7 @@ class Participation(ABC):
 
         Raises
         ------
-        ScenarioError : the options do not fit these clients.
+        ScenarioError : an option is invalid for this number of clients.
 
         Examples
         --------
@@ -55,38 +57,44 @@ class Participation(ABC):
         """
         for key, message in self.modifier_problems_in(world):
             raise ScenarioError(f"participation.{key}: {message}")
-        found = self.bare(world)
+        base = self.bare(world)
         if isinstance(self.modulate, Modulation):
-            found = self.modulate.over(found, world)  # first, because the server samples from the available clients
-        return self.select.over(found, world) if isinstance(self.select, Select) else found
+            base = self.modulate.over(base, world)  # This comes first: the server samples from the available clients
+        return self.select.over(base, world) if isinstance(self.select, Select) else base
 
     def bare(self, world: World) -> Process:
-        """Build the process without `modulate` and `select`. Raise ScenarioError if the options do not fit."""
-        raise NotImplementedError(f"{type(self).__name__} defines no bare(world)")
+        """Build the participation process without applying the `modulate` and `select` options.
+
+        Raise ScenarioError if an option is invalid.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must implement the method bare(world)")
 
     @property
     def in_turn(self) -> bool:
-        """Whether clients take part one at a time, so that a round cannot be split over hosts."""
+        """Whether only one client trains in each round, so that parallel workers cannot speed up the run."""
         return False
 
     @property
     def modified(self) -> bool:
-        """Whether `modulate` or `select` is set."""
+        """Whether time-varying probabilities (`modulate`) or client sampling (`select`) are configured."""
         return isinstance(self.modulate, Modulation) or isinstance(self.select, Select)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that are invalid for any population. Keys of nested options are dotted."""
+        """Yield (key, error message) for participation options that are invalid regardless of the client count.
+
+        The keys of nested options are dotted.
+        """
         yield from ()
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit the number of clients, and for unusable files.
+        """Yield (key, error message) for options that conflict with the number of clients, and for invalid files.
 
         This method may use `world.num_clients` and `world.folder`, but not the labels, because no data is loaded yet.
         """
         yield from ()
 
     def modifier_problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if `select` exceeds the number of clients, or `modulate` does not fit the p_i."""
+        """Yield (key, error message) if `select` needs too many clients, or `modulate` cannot be applied."""
         if isinstance(self.select, Select) and self.select.size > world.num_clients:
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
@@ -94,46 +102,53 @@ class Participation(ABC):
             yield from self._check_modulation(self.modulate, world)
 
     def misfits(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for every option that does not fit the clients, including `modulate` and `select`."""
+        """Yield (key, error message) for all options that conflict with the clients, even `modulate` and `select`."""
         yield from self.problems_in(world)
         yield from self.modifier_problems_in(world)
 
     def _check_modulation(self, modulation: Modulation, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the modulation does not fit the probabilities. Drawn ones are checked at run time."""
+        """Yield (key, error message) if a modulation cannot be applied to the clients' participation probabilities.
+
+        Probabilities that are drawn from a distribution are checked later, when the run starts.
+        """
         try:
-            found = self.bare(world)
-        except ScenarioError:  # the process's own problems are reported elsewhere
+            process = self.bare(world)
+        except ScenarioError:  # Another check reports this error.
             return
-        if found.probabilities is not None and isinstance(getattr(self, "probabilities", None), Law):
+        if process.probabilities is not None and isinstance(getattr(self, "probabilities", None), Law):
             return
-        yield from modulation.unfit(found.probabilities)
+        yield from modulation.unfit(process.probabilities)
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why no client can take part in rounds 1..`rounds`, or None if some can. Called after `check`."""
+        """Return a reason if no client can take part in any of the first `rounds` rounds, and None otherwise.
+
+        fedsim calls this method only if the options are valid.
+        """
         return None
 
     def check(self, world: World) -> None:
-        """Raise one ScenarioError that lists all invalid options, if there are any."""
-        found = [*self.problems(), *self.problems_in(world)]
-        if found:
-            raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in found))
+        """Raise a ScenarioError that lists all invalid participation options, if there are any."""
+        problems = [*self.problems(), *self.problems_in(world)]
+        if problems:
+            raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in problems))
 
 
 def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-    """Yield the problems of a nested section, with `key` prepended to their keys."""
+    """Yield the (key, error message) pairs of a nested section, with `key` and a dot added before each key."""
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 
-def build_part_world(world: World, place: int, first: int = 0, size: int | None = None) -> World:
-    """Return the `World` for one part of a composite process: its own seed, and `size` clients from `first` on.
+def build_part_world(world: World, index: int, first: int = 0, size: int | None = None) -> World:
+    """Return the seed and clients for one of the processes inside a combined process such as `groups`.
 
-    The seed is a hash of the parent's seed and the part's position, so that the parts are independent.
+    The child process gets `size` clients, starting at client `first`. Its seed is a hash of the parent's seed and of
+    `index`, so that the child processes are independent.
     """
     size = world.num_clients if size is None else size
     counts = world.label_counts
     return replace(
         world,
-        seed=digest(world.seed, "participation.part", place),
+        seed=digest(world.seed, "participation.part", index),
         num_clients=size,
         label_counts=None if counts is None else lambda: np.asarray(counts())[first : first + size],
     )

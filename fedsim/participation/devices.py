@@ -1,4 +1,4 @@
-"""The section `devices:`: the speeds of the clients' devices, and how the server handles stragglers."""
+"""The `devices:` section of a scenario: the clients' device speeds, and how the server handles stragglers."""
 
 from __future__ import annotations
 
@@ -40,36 +40,46 @@ class Devices(TracksExplicitKeys):
     """
 
     file: InputPath | None = None
-    """A table (CSV, Excel or JSON Lines) or FedScale's file, relative to the scenario file; replaces the speeds."""
+    """Read the speeds from this file: a table (CSV, Excel or JSON Lines) or FedScale's device file. The path is
+    relative to the scenario file."""
     batch_size: Annotated[int, Ge(1)] | None = None
-    """The examples per local step. Only FedScale's file needs it, because that file gives the time per example."""
+    """The number of examples per local step. It is needed only with FedScale's device file, which gives the time per
+    example."""
     steps_per_s: Speeds = 100.0
-    """Local SGD steps per second."""
+    """A client's compute speed, in local SGD steps per second."""
     up_bytes_per_s: Speeds = 1e6
-    """Bandwidth from the client to the server."""
+    """A client's upload bandwidth, in bytes per second."""
     down_bytes_per_s: Speeds = 1e7
-    """Bandwidth from the server to the client."""
+    """A client's download bandwidth, in bytes per second."""
     jitter: Annotated[float, Ge(0), Le(10)] = 0.0
-    """The standard deviation of the logarithm of a client's time, from round to round."""
+    """How much a client's time varies randomly from round to round: the standard deviation of the logarithm of that
+    time."""
     deadline_s: Annotated[float, Gt(0)] | None = None
-    """Replies after this virtual time are dropped, and the client counts as absent from the round."""
+    """The deadline of a round, in simulated seconds. The server drops later replies, and these clients count as
+    absent."""
     invite: Annotated[float, Ge(1)] = 1.0
-    """Over-selection: `uniform`, and a process with `select`, invite ceil(invite * size) clients and keep the first
-    `size` replies; with other processes the first floor(present / invite) replies are kept."""
+    """The over-selection factor: the server invites more clients than it needs and keeps the fastest replies. With
+    `uniform` participation or `select`, it invites ceil(invite * size) clients and keeps `size` replies. Otherwise, it
+    invites all n available clients and keeps floor(n / invite) replies."""
     decimal: DecimalMark | None = field(default=None, metadata=LATER)
-    """The decimal mark of the file. It is needed only if numbers such as 1,234 leave it open."""
+    """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
+
+    @property
+    def can_drop_clients(self) -> bool:
+        """Whether a deadline or over-selection can discard replies, which lowers the participation probabilities."""
+        return self.deadline_s is not None or self.invite > 1
 
     def invited(self, size: int) -> int:
-        """Return how many clients the server invites to get `size` replies."""
+        """Return how many clients the server invites, with over-selection, to get `size` replies."""
         return ceil(round(self.invite * size, 9))  # Round first, because 1.1 * 50 is 55.00000000000001
 
     def clock(self, world: World) -> VirtualClock:
-        """Return the virtual clock. Raise ScenarioError if the speeds do not fit the number of clients."""
-        found = [*self.problems(), *self._check_lengths(world)]
-        if found:
-            raise ScenarioError("\n".join(f"devices.{key}: {message}" for key, message in found))
+        """Build the clock that simulates the clients' timing. Raise ScenarioError if the speeds are invalid."""
+        problems = [*self.problems(), *self._check_lengths(world)]
+        if problems:
+            raise ScenarioError("\n".join(f"devices.{key}: {message}" for key, message in problems))
         speeds = (
-            self._from_file(world)
+            self._read_speeds_file(world)
             if self.file is not None
             else [resolve_speeds(getattr(self, name), world.seed, name, world.num_clients) for name in _SPEEDS]
         )
@@ -79,17 +89,17 @@ class Devices(TracksExplicitKeys):
         )
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid options, apart from those that depend on the number of clients."""
-        given = {name for name in _SPEEDS if self.was_set(name)}
-        if len(given) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
-            given = set()
+        """Yield (key, error message) for device options that are invalid regardless of the number of clients."""
+        explicit = {name for name in _SPEEDS if self.was_set(name)}
+        if len(explicit) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
+            explicit = set()
         for name in _SPEEDS:
             yield from ((f"{name}.{key}".rstrip("."), message) for key, message in check_speeds(getattr(self, name)))
-            if self.file is not None and (name in given or getattr(self, name) != getattr(Devices, name)):
+            if self.file is not None and (name in explicit or getattr(self, name) != getattr(Devices, name)):
                 yield name, "cannot be combined with `file`, which already gives this speed; remove one of them"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for lists of the wrong length and for each problem in the file."""
+        """Yield (key, error message) for speed lists of the wrong length, and for each error in the device file."""
         yield from self._check_lengths(world)
         pickled = self.file is not None and fedscale.is_pickled(place_of(self.file, world.folder))
         batch = self._check_batch_size(pickled)
@@ -97,15 +107,15 @@ class Devices(TracksExplicitKeys):
             yield "batch_size", batch
         elif self.file is not None:
             try:
-                self._from_file(world)
+                self._read_speeds_file(world)
             except ScenarioError as error:
                 yield from (("file", line) for line in str(error).splitlines())
 
     def _check_batch_size(self, pickled: bool) -> str | None:
-        """Return a message if `batch_size` is missing or has no effect."""
+        """Return an error message if `batch_size` is missing for a FedScale file, or is set without such a file."""
         if pickled and self.batch_size is None:
             return "is required, because FedScale's file gives milliseconds per example"
-        return "is for FedScale's device file only" if self.batch_size is not None and not pickled else None
+        return "is for FedScale's device file only; remove it" if self.batch_size is not None and not pickled else None
 
     def _check_lengths(self, world: World) -> Iterator[tuple[str, str]]:
         for name in _SPEEDS:
@@ -113,53 +123,55 @@ class Devices(TracksExplicitKeys):
             if isinstance(value, (tuple, list)) and len(value) != world.num_clients:
                 yield name, f"the list has {len(value)} entries, but there are {world.num_clients} clients"
 
-    def _from_file(self, world: World) -> list[Vector]:
+    def _read_speeds_file(self, world: World) -> list[Vector]:
         path = place_of(str(self.file), world.folder)
         if fedscale.is_pickled(path):
             if self.batch_size is None:
                 raise ScenarioError(f"devices.batch_size: {self._check_batch_size(True)}")
             return fedscale.read_speeds(path, world.num_clients, self.batch_size)
         table = read_table(path, ("client", *_SPEEDS), self.decimal)
-        given = table.columns["client"]
-        _, places = np.unique(given, return_index=True)
-        twice = np.ones(len(table), bool)
-        twice[places] = False
+        clients = table.columns["client"]
+        _, first_rows = np.unique(clients, return_index=True)
+        repeated = np.ones(len(table), bool)
+        repeated[first_rows] = False
         problems = [
             *unknown_clients(table, world.num_clients),
-            *table.report_rows(twice, "client", lambda row: f"{given[row]:g} is listed twice"),
+            *table.report_rows(repeated, "client", lambda row: f"{clients[row]:g} is listed twice"),
         ]
         for name in _SPEEDS:
             problems += table.report_rows(table.columns[name] <= 0, name, lambda row: "must be positive")
         table.raise_problems(problems)
-        absent = np.setdiff1d(np.arange(world.num_clients), given.astype(np.int64))
-        if absent.size:
-            raise ScenarioError(f"{table.path}: has no line for client {absent[0]} ({absent.size} clients are missing)")
-        order = np.argsort(given)
+        missing = np.setdiff1d(np.arange(world.num_clients), clients.astype(np.int64))
+        if missing.size:
+            raise ScenarioError(
+                f"{table.path}: has no line for client {missing[0]} ({missing.size} clients are missing)"
+            )
+        order = np.argsort(clients)
         return [table.columns[name][order] for name in _SPEEDS]
 
 
 def build_environment(
     participation: Participation, devices: Devices | None, world: World
 ) -> tuple[Process, VirtualClock | None]:
-    """Return the process that invites clients, and the clock that decides whose reply counts (None without devices).
+    """Build the participation process and, if the scenario has device speeds, the clock that simulates timing.
 
-    Over-selection enlarges a `uniform` or selected cohort here, so a schedule lists the invited clients.
+    Over-selection is applied to the process, so a saved schedule lists all invited clients.
     """
     if devices is None:
         return participation.process(world), None
     clock = devices.clock(world)
-    picked = participation.select if isinstance(participation.select, Select) else participation
-    if devices.invite > 1 and isinstance(picked, Select | Uniform):
-        larger = _over_selected(picked, devices, world)
-        clock = replace(clock, size=picked.size)
+    selection = participation.select if isinstance(participation.select, Select) else participation
+    if devices.invite > 1 and isinstance(selection, Select | Uniform):
+        larger = _apply_over_selection(selection, devices, world)
+        clock = replace(clock, size=selection.size)
         participation = replace(participation, select=larger) if isinstance(larger, Select) else larger
     return participation.process(world), clock
 
 
-def _over_selected(picked: Select | Uniform, devices: Devices, world: World) -> Select | Uniform:
-    """Return the client selection with its size enlarged by `invite`."""
-    invited = devices.invited(picked.size)
+def _apply_over_selection(selection: Select | Uniform, devices: Devices, world: World) -> Select | Uniform:
+    """Return a copy of a client sampling config that samples more clients, by the over-selection factor."""
+    invited = devices.invited(selection.size)
     if invited > world.num_clients:
-        text = f"{devices.invite:g} x {picked.size} = {invited} clients, but there are {world.num_clients}"
+        text = f"{devices.invite:g} x {selection.size} = {invited} clients, but there are {world.num_clients}"
         raise ScenarioError(f"devices.invite: is too large: it invites {text}")
-    return replace(picked, size=invited)
+    return replace(selection, size=invited)

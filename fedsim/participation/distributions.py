@@ -1,8 +1,8 @@
-"""Participation probabilities p_i: a number, a list, or a distribution (`law:`) that draws one for each client.
+"""The clients' participation probabilities, given as a number, a list or a distribution (`law:`).
 
-Distributions draw for the clients in order, from a seeded generator. All strategies of a comparison therefore
-get the same p_i, and adding a client does not change those of the others. p_i = 0 is rejected, because no method can
-correct for a client that never takes part.
+A distribution draws one probability per client, in order, from a seeded generator. All strategies of a comparison
+therefore get the same probabilities, and adding a client does not change those of the others. A probability of 0 is
+rejected, because no method can correct for a client that never takes part.
 """
 
 from __future__ import annotations
@@ -25,101 +25,103 @@ Probability = Annotated[float, Gt(0), Le(1)]
 
 @dataclass(frozen=True, kw_only=True)
 class Law(ABC):
-    """A distribution of the clients' p_i. Each subclass has a field `law` with its name in the scenario."""
+    """Base class for distributions of participation probabilities. A subclass sets `law` to its name in a scenario."""
 
     @abstractmethod
     def draw(self, world: World) -> Vector:
-        """Return the probabilities (N,), all in (0, 1]."""
+        """Return each client's participation probability, which must be in (0, 1]."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, error message) for options of the distribution that contradict each other."""
         yield from ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class LabelDirichlet(Law):
-    """Participation depends on a client's labels: p_i = clip(mean * C * <kappa_i, q>, min, 1).
+    """Each client's participation probability depends on the class labels in its data.
 
-    kappa_i (C,) is client i's label histogram, which sums to 1 (or is zero for a client without examples). q is one
-    draw of Dirichlet(alpha 1_C). A small alpha correlates participation strongly with the labels. See Wang and Ji, "A
+    With C classes, client i has the probability clip(mean * C * <kappa_i, q>, min, 1). kappa_i is its label histogram,
+    which sums to 1 (or is zero for a client without examples). The class weights q are one draw from a symmetric
+    Dirichlet(alpha) distribution. A small alpha correlates participation strongly with the labels. See Wang and Ji, "A
     lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024, section 6.
     """
 
     law: Literal["label_dirichlet"] = "label_dirichlet"
     alpha: Annotated[float, Gt(0)] = 0.1
-    """The concentration of the class weights q; with a small value, a few classes get most of the weight."""
+    """The Dirichlet concentration of the class weights. With a small value, clients with a few particular classes take
+    part much more often than the others."""
     mean: Probability = 0.1
-    """The probability of a client whose classes have average weight."""
+    """The participation probability of a client whose classes have average weight."""
     min: Probability = 0.02
-    """The lower bound of p_i."""
+    """The smallest participation probability. Lower values are raised to it."""
 
     def draw(self, world: World) -> Vector:
-        """Return each client's probability (N,). It needs the clients' label counts in `world`."""
+        """Return each client's participation probability, computed from its label counts and random class weights."""
         counts = np.zeros((0, 0)) if world.label_counts is None else np.asarray(world.label_counts(), dtype=np.float64)
         if counts.shape[1] == 0:
             raise ScenarioError("participation.probabilities: label_dirichlet needs a dataset with labels")
         kappa = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1.0)  # (N, C)
         classes = counts.shape[1]
-        luck = stream(world.seed, "participation.law").dirichlet(np.full(classes, self.alpha))
-        probabilities: Vector = np.clip(self.mean * classes * (kappa @ luck), self.min, 1.0)
+        class_weights = stream(world.seed, "participation.law").dirichlet(np.full(classes, self.alpha))
+        probabilities: Vector = np.clip(self.mean * classes * (kappa @ class_weights), self.min, 1.0)
         return probabilities
 
 
 @dataclass(frozen=True, kw_only=True)
 class TwoLevel(Law):
-    """Two probabilities: the first round(share * N) of the N clients get `high`, and the others get `low`."""
+    """Two participation probabilities: the first `share` of the clients get `high`, and the others get `low`."""
 
     law: Literal["two_level"] = "two_level"
     share: Annotated[float, Ge(0), Le(1)] = 0.5
-    """Share of clients with the high probability."""
+    """The fraction of the clients that have the high probability. It is rounded to whole clients."""
     high: Probability = 1.0
-    """Probability of the first clients."""
+    """The participation probability of the clients that take part often."""
     low: Probability = 0.1
-    """Probability of the rest."""
+    """The participation probability of the clients that take part rarely."""
 
     def draw(self, world: World) -> Vector:
-        """Return the probabilities (N,)."""
+        """Return each client's participation probability: `high` for the first clients, and `low` for the rest."""
         return np.where(np.arange(world.num_clients) < round(self.share * world.num_clients), self.high, self.low)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, error message) if `low` exceeds `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Beta(Law):
-    """Each client's probability is an independent draw from Beta(a, b), raised to at least `min`."""
+    """Each client's participation probability is drawn independently from Beta(a, b), and is at least `min`."""
 
     law: Literal["beta"] = "beta"
     a: Annotated[float, Gt(0)] = 2.0
-    """First shape parameter; the mean is a / (a + b)."""
+    """The first shape parameter of the beta distribution, whose mean is a / (a + b)."""
     b: Annotated[float, Gt(0)] = 5.0
-    """Second shape parameter."""
+    """The second shape parameter of the beta distribution."""
     min: Probability = 0.02
-    """The lower bound of p_i."""
+    """The smallest participation probability. Lower values are raised to it."""
 
     def draw(self, world: World) -> Vector:
-        """Return the probabilities (N,)."""
+        """Draw each client's participation probability from the beta distribution."""
         return np.maximum(stream(world.seed, "participation.law").beta(self.a, self.b, world.num_clients), self.min)
 
 
 @dataclass(frozen=True, kw_only=True)
 class UniformLaw(Law):
-    """Each client's probability is drawn independently and uniformly between `low` and `high`."""
+    """Each client's participation probability is drawn independently and uniformly between `low` and `high`."""
 
     law: Literal["uniform"] = "uniform"
     low: Probability = 0.02
-    """Smallest probability."""
+    """The smallest participation probability."""
     high: Probability = 1.0
-    """Largest probability."""
+    """The largest participation probability."""
 
     def draw(self, world: World) -> Vector:
-        """Return the probabilities (N,)."""
+        """Draw each client's participation probability uniformly between `low` and `high`."""
         return self.low + (self.high - self.low) * stream(world.seed, "participation.law").random(world.num_clients)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, error message) if `low` exceeds `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
@@ -129,34 +131,44 @@ Probabilities = Probability | Annotated[tuple[Probability, ...], MinLen(1)] | An
 
 
 def laws() -> dict[str, type[Law]]:
-    """Return the distributions of participation probabilities by name."""
+    """Return the built-in distributions of participation probabilities.
+
+    Returns
+    -------
+    The config class of each distribution, by the name that selects it under `law:`.
+
+    Examples
+    --------
+    >>> sorted(laws())
+    ['beta', 'label_dirichlet', 'two_level', 'uniform']
+    """
     return {"label_dirichlet": LabelDirichlet, "two_level": TwoLevel, "beta": Beta, "uniform": UniformLaw}
 
 
 def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for probabilities that are invalid for any number of clients."""
+    """Yield (key, error message) if a participation probability is outside (0, 1] or its distribution is invalid."""
     if isinstance(probabilities, Law):
         yield from ((f"probabilities.{key}", message) for key, message in probabilities.problems())
         return
     values = np.atleast_1d(np.asarray(probabilities, dtype=np.float64))
-    for place in np.flatnonzero(~((values > 0) & (values <= 1)))[:1]:
-        whose = f"entry {place} is" if values.size > 1 else "got"
+    for index in np.flatnonzero(~((values > 0) & (values <= 1)))[:1]:
+        subject = f"entry {index} is" if values.size > 1 else "got"
         yield (
             "probabilities",
-            f"must lie in (0, 1], {whose} {values[place]:g}: every client must be able to participate",
+            f"must lie in (0, 1], {subject} {values[index]:g}: every client must be able to participate",
         )
 
 
 def check_probabilities_for_clients(probabilities: Probabilities, world: World) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for probabilities that do not fit the number of clients."""
+    """Yield (key, error message) if a list of participation probabilities does not have one entry per client."""
     if not isinstance(probabilities, Law) and np.ndim(probabilities) == 1:
-        given = np.size(np.asarray(probabilities))
-        if given != world.num_clients:
-            yield "probabilities", f"the list has {given} entries, but there are {world.num_clients} clients"
+        length = np.size(np.asarray(probabilities))
+        if length != world.num_clients:
+            yield "probabilities", f"the list has {length} entries, but there are {world.num_clients} clients"
 
 
 def resolve(probabilities: Probabilities, world: World) -> Vector:
-    """Return the probabilities (N,) of all clients as float64."""
+    """Convert a number, list or distribution of participation probabilities to an array with one entry per client."""
     if isinstance(probabilities, Law):
         return np.asarray(probabilities.draw(world), dtype=np.float64)
     return np.broadcast_to(np.asarray(probabilities, dtype=np.float64), (world.num_clients,)).copy()

@@ -1,6 +1,6 @@
-"""The participants of each round, from the participation process and the device speeds, and the schedule's hash.
+"""Determine the participants of each round from availability and device speeds, and hash the resulting schedule.
 
-The hash is the sha256 of the bit-packed cohorts of rounds 1, 2, ..., R.
+The schedule hash is the SHA-256 of the cohorts of all rounds, with one bit per client and round.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fedsim.participation.clock import RoundArrivals, VirtualClock
 
 @dataclass(frozen=True)
 class Attendance:
-    """The clients scheduled in a round and, if time is simulated, which of them replied in time.
+    """The clients that were selected in a round and, if time is simulated, which of them replied in time.
 
     `model_bytes` is the size of the model in each direction.
     """
@@ -32,13 +32,13 @@ class Attendance:
 
     @property
     def present(self) -> Ids:
-        """The clients whose replies count, ascending. The training of late clients is not simulated."""
+        """The sorted IDs of the clients whose updates the server accepts. Late clients are not trained at all."""
         return self.scheduled if self.arrivals is None else self.arrivals.kept
 
 
 @dataclass
 class Environment:
-    """Availability and timing as the server sees them. Results depend only on the round.
+    """Determines the participants of each round, from client availability, device speeds and the deadline.
 
     Parameters
     ----------
@@ -48,8 +48,8 @@ class Environment:
     model_bytes : the size of the model in each direction.
     up_bytes : the size of a compressed update. An uncompressed first message is counted at this size too.
     silent : (round, clients) -> mask of the clients whose reply never arrives, if faults are injected.
-    beside : round -> extra bytes (down, up) besides model and update, or None if nothing is sent. Compression shrinks
-        the extra upload by the same ratio.
+    beside : round -> the bytes (down, up) that are sent in addition to the model and the update, or None if nothing at
+        all is sent. Compression shrinks the extra upload by the same ratio as the update.
     """
 
     process: Process
@@ -62,7 +62,7 @@ class Environment:
     _last: Attendance | None = field(default=None, init=False, repr=False)
 
     def compute_attendance(self, round: int) -> Attendance:
-        """Return the attendance of a round. The last result is cached, because each round is requested repeatedly."""
+        """Return the selected clients of a round and which of them replied in time. The last result is cached."""
         if self._last is None or self._last.round != round:
             scheduled, arrivals = self.process.cohort(round), None
             if self.clock is not None:
@@ -74,30 +74,30 @@ class Environment:
 
     def count_message_bytes(self, round: int) -> tuple[float, float]:
         """Return the bytes that one client receives and sends in a round."""
-        size, more = self.model_bytes, self.beside(round)
+        size, extra = self.model_bytes, self.beside(round)
         up = size if self.up_bytes is None else self.up_bytes
-        return (0, 0.0) if more is None else (size + more[0], up * (1 + more[1] / max(1, size)))
+        return (0, 0.0) if extra is None else (size + extra[0], up * (1 + extra[1] / max(1, size)))
 
     def hash_so_far(self, rounds: int) -> ScheduleHash:
-        """Return the schedule's hash after some rounds, from which a resumed run continues."""
+        """Return a running hash of the clients selected in the first `rounds` rounds, for resuming a run."""
         return hash_so_far(self.process, rounds)
 
     def add_to_hash(self, running: ScheduleHash, attendance: Attendance) -> None:
-        """Add a round to the schedule's hash. It covers the invited clients, so client failures do not change it."""
+        """Add a round's selected clients to the running hash of the schedule. Client failures do not change it."""
         running.update(attendance.scheduled)
 
     def get_participants(self, round: int) -> Ids:
-        """Return the clients whose replies count in a round, ascending."""
+        """Return the sorted IDs of the clients whose updates the server accepts in a round."""
         return self.compute_attendance(round).present
 
 
 def local_steps(work: LocalWork, data: ClientData) -> Ids:
-    """Return how many SGD steps each client takes in a round (N,)."""
+    """Return the number of local SGD steps that each client takes in a round."""
     return work.steps(data.num_examples)
 
 
 def pack_cohort_bits(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:
-    """Return a cohort as ceil(N/8) bytes: the bit of client 8j + b is bit 7 - b of byte j (numpy.packbits).
+    """Encode a set of client IDs as a bit mask with one bit per client, in the bit order of `numpy.packbits`.
 
     >>> pack_cohort_bits(np.array([0, 2, 9]), 10).tolist()
     [160, 64]
@@ -108,11 +108,17 @@ def pack_cohort_bits(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:
 
 
 class ScheduleHash:
-    """The hash of a schedule, updated one round at a time.
+    """A running SHA-256 hash of which clients take part in each round.
 
-    >>> process_hash = ScheduleHash(3)
-    >>> process_hash.update(np.array([0, 2]))
-    >>> process_hash.hexdigest() == sha256(bytes([0b10100000])).hexdigest()
+    Parameters
+    ----------
+    num_clients : the total number of clients.
+
+    Examples
+    --------
+    >>> running = ScheduleHash(3)
+    >>> running.update(np.array([0, 2]))
+    >>> running.hexdigest() == sha256(bytes([0b10100000])).hexdigest()
     True
     """
 
@@ -121,24 +127,42 @@ class ScheduleHash:
         self._digest = sha256()
 
     def update(self, cohort: Ids) -> None:
-        """Add the next round's cohort."""
+        """Add the client IDs of the next round to the hash."""
         self.add_bytes(pack_cohort_bits(cohort, self.num_clients).tobytes())
 
     def add_bytes(self, encoded: bytes) -> None:
-        """Add the next round in its encoded form."""
+        """Add a round that is already encoded as bytes to the hash."""
         self._digest.update(encoded)
 
     def hexdigest(self) -> str:
-        """Return the hash of the rounds so far; more may follow."""
+        """Return the hash of all rounds added so far, in hexadecimal. More rounds can be added afterward."""
         return self._digest.hexdigest()
 
 
 def hash_so_far(process: Process, rounds: int) -> ScheduleHash:
-    """Return the hash object after rounds 1..`rounds`, from which a resumed run continues."""
-    found = ScheduleHash(process.num_clients)
+    """Hash the clients that a participation process selects in its first rounds, so that more rounds can be added.
+
+    Parameters
+    ----------
+    process : the participation process.
+    rounds : the number of rounds to hash.
+
+    Returns
+    -------
+    A running hash. A resumed run adds its remaining rounds to it.
+
+    Examples
+    --------
+    >>> from fedsim.participation.processes.full import FullProcess
+    >>> running = hash_so_far(FullProcess(3), 1)
+    >>> running.update(np.arange(3))
+    >>> running.hexdigest() == schedule_hash(FullProcess(3), 2)
+    True
+    """
+    running = ScheduleHash(process.num_clients)
     for round in range(1, rounds + 1):
-        found.update(process.cohort(round))
-    return found
+        running.update(process.cohort(round))
+    return running
 
 
 def schedule_hash(process: Process, rounds: int) -> str:
@@ -146,5 +170,20 @@ def schedule_hash(process: Process, rounds: int) -> str:
 
     A run reports this value as `schedule_hash`, and a schedule file stores it as `hash`. Two runs with the same value
     had the same clients scheduled in every round.
+
+    Parameters
+    ----------
+    process : the participation process.
+    rounds : the number of rounds to hash.
+
+    Returns
+    -------
+    The hash as 64 hexadecimal digits.
+
+    Examples
+    --------
+    >>> from fedsim.participation.processes.full import FullProcess
+    >>> schedule_hash(FullProcess(8), 2) == sha256(bytes([255, 255])).hexdigest()
+    True
     """
     return hash_so_far(process, rounds).hexdigest()

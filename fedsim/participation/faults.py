@@ -1,6 +1,6 @@
-"""Injected client faults, drawn from keyed generators like all other randomness.
+"""The `faults:` section of a scenario, which injects random client crashes, lost messages and NaN updates.
 
-A fault differs from an absence: the client was selected and then failed. The engine injects the faults drawn here.
+A faulty client differs from an absent one: it was selected and then failed. The engine injects the faults drawn here.
 """
 
 from __future__ import annotations
@@ -27,35 +27,35 @@ class Faults:
     """
 
     crash: Annotated[float, Ge(0), Le(1)] = 0.0
-    """The client dies before it replies."""
+    """The probability that a participating client crashes before it replies."""
     message_loss: Annotated[float, Ge(0), Le(1)] = 0.0
-    """The client trains, but its reply never arrives."""
+    """The probability that a client trains, but its reply never reaches the server."""
     nan: Annotated[float, Ge(0), Le(1)] = 0.0
-    """The reply holds a NaN."""
+    """The probability that a client's update contains a NaN."""
 
     @property
     def replying(self) -> float:
-        """The probability that a participating client has no fault."""
+        """The probability that a participating client suffers no injected fault in a round."""
         return (1 - self.crash) * (1 - self.message_loss) * (1 - self.nan)
 
     def silent(self, seed: int, round: int, clients: Ids) -> Mask:
-        """Return the mask of the clients whose reply never arrives."""
-        struck = self.events(seed, round, clients)
-        return struck["crash"] | struck["message_loss"]
+        """Return a mask of the clients whose reply is lost in a round, by a crash or a lost message."""
+        masks = self.events(seed, round, clients)
+        return masks["crash"] | masks["message_loss"]
 
     def spared(self, seed: int, round: int, clients: Ids) -> Ids:
-        """Return the ids of the clients that have no fault."""
-        spared: Ids = clients[~np.logical_or.reduce([*self.events(seed, round, clients).values()])]
-        return spared
+        """Return the IDs of those `clients` that suffer no injected fault in a round."""
+        survivors: Ids = clients[~np.logical_or.reduce([*self.events(seed, round, clients).values()])]
+        return survivors
 
     def events(self, seed: int, round: int, clients: Ids) -> dict[Fault, Mask]:
-        """Return, for each kind of fault, the mask of the clients that have it.
+        """Draw the injected faults of a round. Return a mask over `clients` for each kind of fault.
 
         A client's fault depends only on (seed, round, client), not on the other participants.
         """
-        sound = np.ones(len(clients), bool)
-        struck: dict[Fault, Mask] = {}
+        healthy = np.ones(len(clients), bool)
+        masks: dict[Fault, Mask] = {}
         for kind in FAULTS:
-            struck[kind] = sound & (uniforms(digest(seed, f"faults.{kind}"), round, clients) < getattr(self, kind))
-            sound &= ~struck[kind]
-        return struck
+            masks[kind] = healthy & (uniforms(digest(seed, f"faults.{kind}"), round, clients) < getattr(self, kind))
+            healthy &= ~masks[kind]
+        return masks

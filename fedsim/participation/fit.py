@@ -1,4 +1,4 @@
-"""Fit a participation process to a recorded availability matrix (rounds x clients), with error estimates."""
+"""Fit a participation process to a recorded trace of client availability, and estimate the error of the fit."""
 
 from __future__ import annotations
 
@@ -25,16 +25,17 @@ from fedsim.participation.table import read_table
 
 Presence = npt.NDArray[np.bool_]
 MOST_ROUNDS, LONGEST, LOOKED_AT = 100_000, 500, 200
-"""The most rounds read from a trace, the longest period tried, and the clients sampled for the cyclic fit."""
+"""Limits for fitting a trace: its number of rounds, the longest period to try, and the number of clients that the
+cyclic fit uses."""
 
 
 @dataclass(frozen=True)
 class FittedProcess:
-    """A fitted participation process.
+    """A participation process that was fitted to an availability trace, with the errors of the fit.
 
     Attributes
     ----------
-    config : the process.
+    config : the options of the fitted process.
     yaml : the same process as the value of `participation:`.
     errors : the standard error or misfit of each fitted quantity.
     """
@@ -44,83 +45,83 @@ class FittedProcess:
     errors: Mapping[str, float]
 
 
-def fit_markov(there: Presence) -> FittedProcess:
-    """Fit one two-state Markov chain to all clients, by maximum likelihood given the first round.
+def fit_markov(available: Presence) -> FittedProcess:
+    """Fit one two-state Markov chain to the availability of all clients, by maximum likelihood given the first round.
 
     A = P(away -> present) and D = P(present -> away) are the observed transition frequencies, and p = A / (A + D). The
     standard error of A is sqrt(A (1 - A) / n); that of p follows by the delta method.
     """
-    now, after = there[:-1], there[1:]
+    now, after = available[:-1], available[1:]
     away, present = int((~now).sum()), int(now.sum())
-    came, left = int((~now & after).sum()), int((now & ~after).sum())
-    if not came or not left:
+    returns, departures = int((~now & after).sum()), int((now & ~after).sum())
+    if not returns or not departures:
         raise ScenarioError("--kind markov: cannot be fitted: the trace needs clients that both leave and return")
-    rise, fall = came / away, left / present
-    p = rise / (rise + fall)
-    rise_error, fall_error = sqrt(rise * (1 - rise) / away), sqrt(fall * (1 - fall) / present)
-    p_error = hypot(fall * rise_error, rise * fall_error) / (rise + fall) ** 2
-    config = Markov(probabilities=p, activation=rise)
-    yaml = f"{{kind: markov, probabilities: {p:.6g}, activation: {rise:.6g}}}"
-    return FittedProcess(config, yaml, {"p": p_error, "activation": rise_error})
+    p_return, p_leave = returns / away, departures / present
+    p = p_return / (p_return + p_leave)
+    return_error, leave_error = sqrt(p_return * (1 - p_return) / away), sqrt(p_leave * (1 - p_leave) / present)
+    p_error = hypot(p_leave * return_error, p_return * leave_error) / (p_return + p_leave) ** 2
+    config = Markov(probabilities=p, activation=p_return)
+    yaml = f"{{kind: markov, probabilities: {p:.6g}, activation: {p_return:.6g}}}"
+    return FittedProcess(config, yaml, {"p": p_error, "activation": return_error})
 
 
-def fit_cyclic(there: Presence) -> FittedProcess:
+def fit_cyclic(available: Presence) -> FittedProcess:
     """Fit periodic availability by least squares: choose the period with the fewest mismatched client-rounds.
 
-    For each period L, all clients get the observed share on / L, and each client gets its best offset. The error is the
+    For each period, all clients get a window of the observed mean length, each at its best offset. The error is the
     share of client-rounds that differ. The smallest period whose error is within 0.001 of the best is chosen.
     """
-    rounds = len(there)
+    rounds = len(available)
     periods = np.arange(2, min(rounds // 2, LONGEST) + 1)
     if not periods.size:
         raise ScenarioError(f"--kind cyclic: {rounds} rounds are too few; the fit needs two full periods")
-    sample = there[:, np.unique(np.linspace(0, there.shape[1] - 1, LOOKED_AT).astype(int))]
-    found = [_measure_period_misfit(sample, int(period)) for period in periods]
-    misfits = np.array([misfit for misfit, _ in found])
-    place = int(np.argmax(misfits <= misfits.min() + 1e-3))
-    period, on = int(periods[place]), found[place][1]
-    config = Cyclic(probabilities=on / period, period=period)
-    yaml = f"{{kind: cyclic, probabilities: {on / period:.6g}, period: {period}}}"
-    return FittedProcess(config, yaml, {"share of client-rounds that differ": float(misfits[place])})
+    sample = available[:, np.unique(np.linspace(0, available.shape[1] - 1, LOOKED_AT).astype(int))]
+    fits = [_measure_cyclic_fit_error(sample, int(period)) for period in periods]
+    errors = np.array([error for error, _ in fits])
+    best = int(np.argmax(errors <= errors.min() + 1e-3))
+    period, window = int(periods[best]), fits[best][1]
+    config = Cyclic(probabilities=window / period, period=period)
+    yaml = f"{{kind: cyclic, probabilities: {window / period:.6g}, period: {period}}}"
+    return FittedProcess(config, yaml, {"share of client-rounds that differ": float(errors[best])})
 
 
-def _measure_period_misfit(there: Presence, period: int) -> tuple[float, int]:
-    """Return the share of client-rounds that the best offsets for a period get wrong, and the rounds present."""
-    rounds, clients = there.shape
-    on = min(max(1, round(period * float(there.mean()))), period)
+def _measure_cyclic_fit_error(available: Presence, period: int) -> tuple[float, int]:
+    """Return the error rate of the best cyclic fit with this period, and the length of its availability window."""
+    rounds, clients = available.shape
+    window = min(max(1, round(period * float(available.mean()))), period)
     folded = np.zeros((period, clients))
     for first in range(0, rounds, period):
-        part = there[first : first + period]
+        part = available[first : first + period]
         folded[: len(part)] += part
     times = np.bincount(np.arange(rounds) % period, minlength=period)
     gain = 2 * folded - times[:, None]  # the gain from predicting presence at each position
     # Cumulative sums make each window a difference. The start is appended, because a window can wrap around.
-    summed = np.concatenate([np.zeros((1, clients)), np.cumsum(np.concatenate([gain, gain[:on]]), axis=0)])
-    best = (summed[on : on + period] - summed[:period]).max(axis=0)
-    return float((there.sum() - best.sum()) / (rounds * clients)), on
+    summed = np.concatenate([np.zeros((1, clients)), np.cumsum(np.concatenate([gain, gain[:window]]), axis=0)])
+    best = (summed[window : window + period] - summed[:period]).max(axis=0)
+    return float((available.sum() - best.sum()) / (rounds * clients)), window
 
 
-def fit_sine(there: Presence) -> FittedProcess:
+def fit_sine(available: Presence) -> FittedProcess:
     """Fit a sine wave to the share of available clients in each round t, by least squares.
 
     The model is p (a sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P. Given P, it is linear
     in p a and p (1 - a). P minimizes the sum of squares. Standard errors are those of the linear fit.
     """
-    share = there.mean(axis=1)
+    share = available.mean(axis=1)
     periods = np.arange(3, min(len(share) // 2, LONGEST) + 1)
     if not periods.size:
         raise ScenarioError(f"--kind sine: {len(share)} rounds are too few; the fit needs two full periods")
     fits = [_fit_sine_wave(share, int(period)) for period in periods]
-    place = int(np.argmin([squares for squares, _, _ in fits]))
-    (swing, level), errors = fits[place][1], fits[place][2]
+    best = int(np.argmin([squares for squares, _, _ in fits]))
+    (swing, level), errors = fits[best][1], fits[best][2]
     if swing <= 0:
         raise ScenarioError("--kind sine: availability must rise from round 1, as a sine does; start the trace there")
     # Noise can push both estimates above their allowed range.
     p, amplitude = min(swing + level, 1.0), min(swing / (swing + level), 0.5)
-    period = int(periods[place])
+    period = int(periods[best])
     config = Bernoulli(probabilities=p, modulate=Sine(period=period, amplitude=amplitude))
-    inner = f"{{kind: sine, period: {period}, amplitude: {amplitude:.6g}}}"
-    yaml = f"{{kind: bernoulli, probabilities: {p:.6g}, modulate: {inner}}}"
+    modulation = f"{{kind: sine, period: {period}, amplitude: {amplitude:.6g}}}"
+    yaml = f"{{kind: bernoulli, probabilities: {p:.6g}, modulate: {modulation}}}"
     standard_errors = {
         "p": hypot(*errors),
         "amplitude": hypot(level * errors[0], swing * errors[1]) / (swing + level) ** 2,
@@ -129,14 +130,14 @@ def fit_sine(there: Presence) -> FittedProcess:
 
 
 def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
-    """Fit a sine of one period. Return the squared error, its two coefficients and their standard errors."""
+    """Fit a sine wave with a given period. Return the squared error, (amplitude, offset) and their standard errors."""
     t = np.arange(1, len(share) + 1)
     columns = np.stack([np.sin(2 * np.pi * t / period), np.ones(len(t))], axis=1)
-    square = columns.T @ columns
-    found = np.linalg.solve(square, columns.T @ share)
-    squares = float(((share - columns @ found) ** 2).sum())
-    errors = np.sqrt(np.diag(np.linalg.inv(square)) * squares / max(len(t) - 2, 1))
-    return squares, (float(found[0]), float(found[1])), (float(errors[0]), float(errors[1]))
+    gram = columns.T @ columns
+    coefficients = np.linalg.solve(gram, columns.T @ share)
+    squares = float(((share - columns @ coefficients) ** 2).sum())
+    errors = np.sqrt(np.diag(np.linalg.inv(gram)) * squares / max(len(t) - 2, 1))
+    return squares, (float(coefficients[0]), float(coefficients[1])), (float(errors[0]), float(errors[1]))
 
 
 KINDS: Mapping[str, Callable[[Presence], FittedProcess]] = {
@@ -147,15 +148,15 @@ KINDS: Mapping[str, Callable[[Presence], FittedProcess]] = {
 
 
 def sample_availability(process: Process, rounds: int) -> Presence:
-    """Return the availability matrix (rounds, N) of rounds 1..`rounds`."""
-    there = np.zeros((rounds, process.num_clients), bool)
+    """Run a participation process and return a boolean matrix (rounds, clients) that marks the available clients."""
+    available = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
-        there[round - 1, process.cohort(round)] = True
-    return there
+        available[round - 1, process.cohort(round)] = True
+    return available
 
 
 def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
-    """Return the availability matrix (rounds, N) of a trace, and a description of how it was read.
+    """Read a trace into a boolean availability matrix (rounds, clients), and describe its rounds in words.
 
     A trace is a CSV file with client,start_s,end_s, FedScale's availability file, or a file from `fedsim schedule`. By
     default a round lasts the largest whole number of seconds that divides all times, or else a thousandth of the trace.
@@ -186,15 +187,15 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[P
     return sample_availability(config.process(World(0, clients)), rounds), f"{rounds:,} rounds of {round_s:g} s"
 
 
-def fit_process(kind: str, there: Presence) -> FittedProcess:
-    """Fit a process of the given kind. Raise ScenarioError if the kind is unknown or the trace does not allow a fit."""
+def fit_process(kind: str, available: Presence) -> FittedProcess:
+    """Fit a `markov`, `cyclic` or `sine` participation process to a trace. Raise ScenarioError if that fails."""
     if kind not in KINDS:
         raise ScenarioError(f"--kind: must be one of {', '.join(KINDS)}, got {kind!r}")
-    return KINDS[kind](there)
+    return KINDS[kind](available)
 
 
-def draw(path: Path, title: str, there: Presence, found: FittedProcess, seed: int = 0) -> None:
-    """Save a figure that compares the trace with a sample of the fitted process: availability and cohort sizes."""
+def draw(path: Path, title: str, available: Presence, fitted: FittedProcess, seed: int = 0) -> None:
+    """Save a figure that compares an availability trace with a sample of the process that was fitted to it."""
     from io import BytesIO
 
     from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -203,13 +204,13 @@ def draw(path: Path, title: str, there: Presence, found: FittedProcess, seed: in
     from fedsim.participation.schedules.pictures import BLUE, ORANGE
     from fedsim.system.files import atomic_write
 
-    rounds, clients = there.shape
-    again = sample_availability(found.config.process(World(seed, clients)), rounds)
+    rounds, clients = available.shape
+    sample = sample_availability(fitted.config.process(World(seed, clients)), rounds)
     figure = Figure(figsize=(12, 6.5), layout="constrained")
     FigureCanvasAgg(figure)
     figure.suptitle(title, parse_math=False)
     axes = figure.subplot_mosaic([["trace", "fit"], ["sizes", "sizes"]])
-    for name, shown, color in (("trace", there, BLUE), ("fit", again, ORANGE)):
+    for name, shown, color in (("trace", available, BLUE), ("fit", sample, ORANGE)):
         axes[name].imshow(shown.T, aspect="auto", interpolation="nearest", cmap="Greys", vmin=0, vmax=1.4)
         axes[name].set(title=name, xlabel="round", ylabel="client")
         axes["sizes"].plot(np.arange(1, rounds + 1), shown.sum(axis=1), color=color, label=name, linewidth=1)

@@ -12,7 +12,9 @@ from fedsim.core.rng import Mask
 
 
 def draw_held_out(fraction: float | None, num_clients: int, seed: int) -> Mask:
-    """Return a mask (N,) of a seeded random `fraction` of the clients. None holds out no client.
+    """Choose a random `fraction` of the clients to exclude from training, and return them as a mask.
+
+    The choice depends only on the seed. With `fraction=None`, no client is excluded.
 
     >>> int(draw_held_out(0.25, 8, seed=0).sum())
     2
@@ -34,7 +36,7 @@ def draw_held_out(fraction: float | None, num_clients: int, seed: int) -> Mask:
 
 @dataclass(frozen=True)
 class WithoutHeldOut:
-    """A participation process from whose cohorts the held-out clients are removed. The others take part as before."""
+    """Wraps a participation process and removes the clients that are held out of training from every cohort."""
 
     process: Process
     held_out: Mask
@@ -46,10 +48,10 @@ class WithoutHeldOut:
 
     @property
     def probabilities(self) -> Vector | None:
-        """The p_i of the process. A held-out client keeps its p_i, so that strategies can divide by it."""
+        """Each client's participation probability. Held-out clients keep theirs, so strategies can divide by it."""
         return self.process.probabilities
 
     def cohort(self, round: int) -> Ids:
-        """Return the available clients that are not held out."""
+        """Return the IDs of the clients that are available in a round and are not held out of training."""
         available = self.process.cohort(round)
         return available[~self.held_out[available]]

@@ -1,4 +1,4 @@
-"""Custom participation processes: a user's class with `cohort(round)`, built from a `World`."""
+"""Load a user-defined participation process: a class with a method `cohort(round)` that returns client IDs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHECKED = ("problems", "problems_in", "nobody_comes")
 
 @dataclass(frozen=True, eq=False)
 class CustomProcess:
-    """Wraps a user's process and checks that its cohorts are valid client ids without duplicates."""
+    """Wraps a user-defined participation process and validates the client IDs and probabilities that it returns."""
 
     num_clients: int
     inner: Any
@@ -34,15 +34,15 @@ class CustomProcess:
     seed: int
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids present in a round, ascending."""
+        """Call the user's process, validate the result, and return the sorted IDs of a round's participants."""
         with running_user_code(self.text, self.seed, round):
-            found = np.asarray(self.inner.cohort(round))
-        ids = np.unique(found)
-        if found.ndim != 1 or (found.size and found.dtype.kind not in "iu"):
+            values = np.asarray(self.inner.cohort(round))
+        ids = np.unique(values)
+        if values.ndim != 1 or (values.size and values.dtype.kind not in "iu"):
             raise self._build_error(
-                f"cohort({round}) must be a list of client ids, got {found.dtype} of shape {found.shape}"
+                f"cohort({round}) must return a list of client ids, got {values.dtype} of shape {values.shape}"
             )
-        if ids.size != found.size:
+        if ids.size != values.size:
             raise self._build_error(f"cohort({round}) names a client twice")
         if ids.size and not (ids[0] >= 0 and ids[-1] < self.num_clients):
             outside = ids[0] if ids[0] < 0 else ids[-1]
@@ -51,30 +51,33 @@ class CustomProcess:
 
     @property
     def probabilities(self) -> Vector | None:
-        """The marginal probabilities (N,), or None if the process does not provide them."""
+        """Each client's participation probability, or None if the user's process does not provide it."""
         with running_user_code(self.text):
-            known = getattr(self.inner, "probabilities", None)
-            found = None if known is None else np.asarray(known, dtype=np.float64)
-        if found is not None and (found.shape != (self.num_clients,) or not ((found > 0) & (found <= 1)).all()):
+            reported = getattr(self.inner, "probabilities", None)
+            values = None if reported is None else np.asarray(reported, dtype=np.float64)
+        if values is not None and (values.shape != (self.num_clients,) or not ((values > 0) & (values <= 1)).all()):
             raise self._build_error(f"probabilities must be {self.num_clients} numbers in (0, 1], or None")
-        return found
+        return values
 
     @property
     def period(self) -> int | None:
-        """The period of p_i(t) in rounds, or None if unknown. A period above 1 counts only with a method `expected`."""
-        value = getattr(self.inner, "period", None)  # this may also be an unrelated option of the user's
+        """The number of rounds after which the user's participation probabilities repeat, or None if it is unknown.
+
+        A period above 1 is used only if the user's process also has the method `expected`.
+        """
+        value = getattr(self.inner, "period", None)  # The user may use this name for an unrelated option.
         return value if isinstance(value, int) and (value == 1 or (value > 1 and self._has_expected_method)) else None
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) of a round (N,), or None if the process does not provide it."""
+        """Return each client's participation probability in one round, or None if the user's process lacks it."""
         if not self._has_expected_method:
             return self.probabilities if self.period == 1 else None
         with running_user_code(self.text, self.seed, round):
             value = self.inner.expected(round)
-            found = None if value is None else np.asarray(value, dtype=np.float64)
-        if found is not None and (found.shape != (self.num_clients,) or not ((found >= 0) & (found <= 1)).all()):
+            values = None if value is None else np.asarray(value, dtype=np.float64)
+        if values is not None and (values.shape != (self.num_clients,) or not ((values >= 0) & (values <= 1)).all()):
             raise self._build_error(f"expected({round}) must be {self.num_clients} numbers in [0, 1], or None")
-        return found
+        return values
 
     @property
     def _has_expected_method(self) -> bool:
@@ -85,45 +88,45 @@ class CustomProcess:
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Build the config class for `participation: {kind: ...}` from a user's class, function or object."""
+    """Build the config class for a user's participation process, which can be a class, a function or an object."""
     target = plugin_ref.target
     if isinstance(target, type) and callable(getattr(target, "process", None)):
-        options, named = read_plugin_options(extension_point, plugin_ref)
+        options, world_parameters = read_plugin_options(extension_point, plugin_ref)
     elif isinstance(target, type) and callable(getattr(target, "cohort", None)):
-        options, named = read_plugin_options(extension_point, plugin_ref, without=("world",))
+        options, world_parameters = read_plugin_options(extension_point, plugin_ref, without=("world",))
     elif inspect.isroutine(target):
-        options, named = read_plugin_options(extension_point, plugin_ref, without=("world",))
-        if not named:
+        options, world_parameters = read_plugin_options(extension_point, plugin_ref, without=("world",))
+        if not world_parameters:
             raise build_mismatch_error(
                 extension_point,
                 plugin_ref,
                 "is a function, so it must take `world` and return an object with cohort(round)",
             )
     elif not isinstance(target, type) and callable(getattr(target, "cohort", None) or getattr(target, "process", None)):
-        options, named = (), frozenset()
+        options, world_parameters = (), frozenset()
     else:
         raise build_mismatch_error(extension_point, plugin_ref)
     method = "cohort" if callable(getattr(target, "cohort", None)) else "process"
     expected = ("round",) if method == "cohort" else ("world",)
     if not inspect.isroutine(target):
-        _check_call(extension_point, plugin_ref, method, expected)
+        _check_method_signature(extension_point, plugin_ref, method, expected)
 
-    place, builds = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
+    location, is_factory = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
 
     def process(self: Any, world: World) -> CustomProcess:
         world = _shorten_seed(world)
         with running_user_code(str(plugin_ref.text), world.seed):
-            given = dict.fromkeys(named, world)
-            inner = target(**given, **self.options()) if builds else plugin_ref.copy_target()
+            arguments = dict.fromkeys(world_parameters, world)
+            inner = target(**arguments, **self.options()) if is_factory else plugin_ref.copy_target()
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):
                 inner = inner.process(world)
         if not callable(getattr(inner, "cohort", None)):
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: must return an object with cohort(round)")
-        return CustomProcess(world.num_clients, inner, str(plugin_ref.text), place, world.seed)
+        return CustomProcess(world.num_clients, inner, str(plugin_ref.text), location, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
-        own = {"process": Participation.process, "bare": _check_plugin(target, plugin_ref)}
-        return build_plugin_config(extension_point, plugin_ref, "kind", target, methods=own, guard=CHECKED)
+        methods = {"process": Participation.process, "bare": _wrap_subclass_builder(target, plugin_ref)}
+        return build_plugin_config(extension_point, plugin_ref, "kind", target, methods=methods, guard=CHECKED)
     return build_plugin_config(
         extension_point,
         plugin_ref,
@@ -136,29 +139,31 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 
 def _shorten_seed(world: World) -> World:
-    """Reduce the seed to 63 bits. Parts of a composite process get 128-bit seeds, which PyTorch rejects."""
+    """Reduce the seed to 63 bits for user code, because PyTorch rejects the 128-bit seeds of nested processes."""
     return replace(world, seed=world.seed % 2**63)
 
 
-def _check_plugin(target: Any, plugin_ref: PluginRef) -> Any:
-    written = target.bare if target.process is Participation.process else target.process
-    build, place = wrap_user_method(written, str(plugin_ref.text)), plugin_ref.location
+def _wrap_subclass_builder(target: Any, plugin_ref: PluginRef) -> Any:
+    user_method = target.bare if target.process is Participation.process else target.process
+    build, location = wrap_user_method(user_method, str(plugin_ref.text)), plugin_ref.location
 
     def process(self: Any, world: World) -> CustomProcess:
         world = _shorten_seed(world)
-        return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), place, world.seed)
+        return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), location, world.seed)
 
     return process
 
 
-def _check_call(extension_point: ExtensionPoint, plugin_ref: PluginRef, name: str, arguments: tuple[str, ...]) -> None:
+def _check_method_signature(
+    extension_point: ExtensionPoint, plugin_ref: PluginRef, name: str, arguments: tuple[str, ...]
+) -> None:
     method = getattr(plugin_ref.target, name)
     try:
         inspect.signature(method).bind(*([None] if isinstance(plugin_ref.target, type) else []), *arguments)
     except TypeError:
-        given = inspect.signature(method)
+        signature = inspect.signature(method)
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"defines {name}{given}, but fedsim calls it with ({', '.join(arguments)})"
+            extension_point, plugin_ref, f"defines {name}{signature}, but fedsim calls it with ({', '.join(arguments)})"
         ) from None
 
 
@@ -167,4 +172,4 @@ EXTENSION_POINT = ExtensionPoint(
     "a process: a class with cohort(round), whose constructor takes `world`",
     build_config_class,
 )
-"""The extension point for `participation.kind`."""
+"""Describes how user-defined participation processes are loaded for the key `participation.kind`."""

@@ -1,6 +1,6 @@
-"""Draw alternative cohorts for a round, with independent seeds. The probe uses them to estimate bias and variance.
+"""Resample the participants of a round with independent seeds, to estimate the bias and variance of an update.
 
-The clients' probabilities stay fixed, even if they were drawn from the seed or from labels; only the cohort is redrawn.
+The clients' probabilities stay fixed, even if they were drawn from the seed or from labels; only the cohort changes.
 A Markov chain is sampled from its stationary distribution. Inside `separation`, whose rounds depend on all earlier
 ones, it stays a chain.
 """
@@ -31,23 +31,25 @@ from fedsim.participation.processes.trace import Trace
 from fedsim.participation.processes.walk import Walk
 
 REFUSED = (Schedule, Trace)
-"""The processes that replay a fixed history, and so have no alternative cohorts."""
+"""The participation processes that replay fixed data, so that their cohorts cannot be resampled."""
 
 
 def make_cohort_sampler(config: Participation, world: World, faults: Faults | None = None) -> Callable[[int, int], Ids]:
-    """Return a function (round, draw) -> cohort. Clients with an injected fault are left out.
+    """Return a function that resamples the participants of a round: (round, sample index) -> client IDs.
+
+    Clients with an injected fault are left out.
 
     Raises
     ------
     ScenarioError : the process replays a fixed history.
     """
     _reject_fixed_schedules(config)
-    law = fix_one_time_draws(config, world)
+    fixed_config = fix_one_time_draws(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
         seed = digest(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
-        there = law.process(replace(world, seed=seed)).cohort(round)
-        return there if faults is None else faults.spared(seed, round, there)
+        participants = fixed_config.process(replace(world, seed=seed)).cohort(round)
+        return participants if faults is None else faults.spared(seed, round, participants)
 
     return cohort
 
@@ -63,20 +65,18 @@ def _reject_fixed_schedules(config: Participation) -> None:
 
 
 def fix_one_time_draws(config: Participation, world: World, *, chained: bool = False) -> Participation:
-    """Return the config with its one-time draws (p_i, graphs) fixed, so that another seed changes only the cohorts.
+    """Return a participation config with fixed probabilities and graphs, so that a new seed changes only the cohorts.
 
     Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
     """
     if isinstance(config, Markov):
-        listed = _convert_to_tuple(resolve(config.probabilities, world))
+        listed = tuple(resolve(config.probabilities, world).tolist())
         if chained:
             return replace(config, probabilities=listed)
         return Bernoulli(probabilities=listed, modulate=config.modulate, select=config.select)
     if isinstance(config, Bernoulli | Cyclic):  # `phase: turns` accepts a number but not a list
         drawn = isinstance(config.probabilities, Law)
-        return (
-            replace(config, probabilities=_convert_to_tuple(resolve(config.probabilities, world))) if drawn else config
-        )
+        return replace(config, probabilities=tuple(resolve(config.probabilities, world).tolist())) if drawn else config
     if isinstance(config, Separation):
         return replace(config, of=fix_one_time_draws(config.of, build_part_world(world, 0), chained=True))
     if isinstance(config, Walk):
@@ -99,7 +99,7 @@ def fix_one_time_draws(config: Participation, world: World, *, chained: bool = F
 
 
 def get_independent_probabilities(config: Participation, world: World) -> Vector | None:
-    """Return p_i (N,) if clients take part independently of each other in a round, otherwise None."""
+    """Return each client's participation probability if clients take part independently of each other, else None."""
     if config.modified:
         return None
     if isinstance(config, Full):
@@ -124,7 +124,3 @@ def is_independent_bernoulli(config: Participation) -> bool:
     if isinstance(config, Groups):
         return all(is_independent_bernoulli(group.process) for group in config.groups)
     return isinstance(config, Full | Bernoulli)
-
-
-def _convert_to_tuple(probabilities: Vector) -> tuple[float, ...]:
-    return tuple(probabilities.tolist())

@@ -1,8 +1,8 @@
-"""Participation probabilities of periodic processes: the mean of p_i(t) over one period.
+"""Compute the participation probabilities of periodic processes, for single rounds and averaged over a period.
 
 A process whose `probabilities` hold in every round has `period = 1`. A periodic process has a longer `period` and a
-method `expected(round)`, which returns P(i in S_t) given the run's one-time draws, such as each client's offset. For a
-process with neither, the probabilities of single rounds are unknown.
+method `expected(round)`. That method returns each client's probability in the round, given the values that are drawn
+once per run, such as the client's offset. For any other process, the probabilities of single rounds are unknown.
 """
 
 from __future__ import annotations
@@ -15,32 +15,33 @@ from fedsim.core import Process
 from fedsim.core.contracts import Ids, Vector
 
 LONGEST, MOST = 100_000, 200_000_000
-"""The limits on rounds, and on rounds times clients, for computing the mean. They keep it to about 20 seconds."""
+"""The limits on rounds, and on rounds times clients, for averaging participation probabilities over a period. They keep
+the computation under about 20 seconds."""
 
 
 def get_period(process: Process) -> int | None:
-    """Return the period of a process's p_i(t) in rounds, or None if it is unknown."""
-    found: int | None = getattr(process, "period", None)
-    return found
+    """Return the number of rounds after which a process's participation probabilities repeat, or None if unknown."""
+    period: int | None = getattr(process, "period", None)
+    return period
 
 
 def compute_common_period(periods: list[int | None]) -> int | None:
     """Return the least common multiple of the periods, or None if one of them is unknown."""
-    known = [one for one in periods if one is not None]
+    known = [period for period in periods if period is not None]
     return lcm(*known) if len(known) == len(periods) else None
 
 
 def get_round_probabilities(process: Process, round: int) -> Vector | None:
-    """Return each client's participation probability in a round (N,), or None if it is unknown."""
-    value = getattr(process, "expected", None)
-    if value is None:
+    """Return each client's participation probability in one round, or None if it is unknown."""
+    method = getattr(process, "expected", None)
+    if method is None:
         return process.probabilities if get_period(process) == 1 else None
-    found: Vector | None = value(round)
-    return found
+    probabilities: Vector | None = method(round)
+    return probabilities
 
 
 def are_periods_independent(periods: list[int | None]) -> bool:
-    """Return whether the mean of a product of factors with these periods equals the product of their means.
+    """Return whether periodic factors with these periods are uncorrelated, so that their means can be multiplied.
 
     This holds if the periods are pairwise coprime, or if at most one factor varies.
 
@@ -53,39 +54,40 @@ def are_periods_independent(periods: list[int | None]) -> bool:
     >>> are_periods_independent([20, None])
     False
     """
-    known = [one for one in periods if one is not None]
+    known = [period for period in periods if period is not None]
     if len(known) < len(periods):
         return len(known) == len(periods) - 1 and max(known, default=1) == 1
     return lcm(*known) == prod(known)
 
 
-def compute_mean_probabilities(process: Process, closed: Vector | None = None) -> Vector | None:
-    """Return the mean of p_i(t) over a period (N,), or None if it is unknown or too slow to compute.
+def compute_mean_probabilities(process: Process, closed_form: Vector | None = None) -> Vector | None:
+    """Average each client's participation probability over one period. Return None if it is unknown or too slow.
 
-    `closed` is the closed form for uncorrelated factors. Where it agrees, it is used, because it has no rounding error.
+    `closed_form` is the exact result for uncorrelated factors. It is used wherever it agrees with the average, because
+    it has no rounding error.
     """
     rounds = get_period(process)
     if rounds is None or rounds > LONGEST or rounds * process.num_clients > MOST:
         return None
     total = np.zeros(process.num_clients)
     for round in range(1, rounds + 1):
-        found = get_round_probabilities(process, round)
-        if found is None:
+        probabilities = get_round_probabilities(process, round)
+        if probabilities is None:
             return None
-        total += found
-    counted = total / rounds
-    if closed is None:
-        return counted
+        total += probabilities
+    mean = total / rounds
+    if closed_form is None:
+        return mean
     # Sums of whole numbers are already exact.
-    return np.where((total != np.rint(total)) & np.isclose(counted, closed, rtol=1e-12, atol=0), closed, counted)
+    return np.where((total != np.rint(total)) & np.isclose(mean, closed_form, rtol=1e-12, atol=0), closed_form, mean)
 
 
 def cohort_to_probabilities(cohort: Ids, num_clients: int) -> Vector:
-    """Return p_i(t) of a deterministic round (N,): 1 for the cohort and 0 for all other clients.
+    """Return the participation probabilities of a round with known participants: 1 for them and 0 for the others.
 
     >>> cohort_to_probabilities(np.array([0, 2]), 4).tolist()
     [1.0, 0.0, 1.0, 0.0]
     """
-    found = np.zeros(num_clients)
-    found[cohort] = 1.0
-    return found
+    probabilities = np.zeros(num_clients)
+    probabilities[cohort] = 1.0
+    return probabilities

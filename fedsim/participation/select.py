@@ -17,28 +17,36 @@ from fedsim.participation import rhythm
 
 @dataclass(frozen=True, kw_only=True)
 class Select:
-    """The server samples from the available clients, for example {size: 10, how: uniform}.
+    """Client sampling: in each round, the server picks a fixed number of the available clients.
 
     With `cyclic`, this is the cyclic client participation of Cho et al., "On the convergence of federated averaging
-    with cyclic client participation", ICML 2023. The p_i are known exactly if the number of available clients is not
-    random (`full`, `uniform`, `cyclic`). For other processes, `select` makes the p_i unknown.
+    with cyclic client participation", ICML 2023. The participation probabilities are known exactly if the number of
+    available clients is not random (`full`, `uniform`, `cyclic`). For other processes, `select` makes them unknown.
     """
 
     size: Annotated[int, Ge(1)]
-    """The number of clients per round. If fewer are available, all of them are taken."""
+    """The number of clients to sample in each round. If fewer are available, all of them take part."""
     how: Literal["uniform"] = "uniform"
-    """The sampling method; `uniform` makes every subset equally likely."""
+    """The sampling method. With `uniform`, every subset of the available clients is equally likely."""
 
     def over(self, process: Process, world: World) -> SelectedProcess:
-        """Return the process that samples from `process`."""
+        """Wrap a participation process so that the server samples `size` of its available clients in each round."""
         return SelectedProcess(world.seed, process, self.size)
+
+
+def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: int) -> Ids:
+    """Return a seeded uniform sample of `size` client IDs in ascending order, or all IDs if there are no more."""
+    if len(available) <= size:
+        return available
+    numbers = uniforms(digest(seed, purpose, round), available)
+    return np.sort(available[np.argsort(numbers, kind="stable")[:size]])
 
 
 @dataclass(frozen=True, eq=False)
 class SelectedProcess:
-    """Selects the `size` available clients with the smallest keyed uniform numbers.
+    """Samples `size` clients uniformly from those that another participation process makes available.
 
-    Cohorts are nested: with the same seed, a larger size selects the same clients and more.
+    With the same seed, a larger size selects the same clients and more.
     """
 
     seed: int
@@ -47,42 +55,38 @@ class SelectedProcess:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
         """Return a uniform sample of `size` available clients, or all of them if there are fewer."""
-        there = self.inner.cohort(round)
-        if len(there) <= self.size:
-            return there
-        numbers = uniforms(digest(self.seed, "participation.select", round), there)
-        return np.sort(there[np.argsort(numbers, kind="stable")[: self.size]])
+        return sample_clients(self.inner.cohort(round), self.size, self.seed, "participation.select", round)
 
     @property
     def _inner_cohort_size(self) -> int | None:
-        """The cohort size of the inner process, if it is constant and the clients are exchangeable."""
-        found: int | None = getattr(self.inner, "fixed_size", None)
-        return found
+        """The number of available clients if it is constant and all subsets are equally likely, and None otherwise."""
+        count: int | None = getattr(self.inner, "fixed_size", None)
+        return count
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which the process repeats, or None if it is unknown."""
+        """The number of rounds after which the participation probabilities repeat, or None if it is unknown."""
         return rhythm.get_period(self.inner)
 
     def expected(self, round: int) -> Vector | None:
-        """Return each client's probability in a round (N,), or None if the set of available clients is random."""
+        """Return each client's participation probability in one round, or None if it has no closed form."""
         if self._inner_cohort_size is not None:
             return self.probabilities
-        there = rhythm.get_round_probabilities(self.inner, round)
-        if there is None or not ((there == 0) | (there == 1)).all():
+        available = rhythm.get_round_probabilities(self.inner, round)
+        if available is None or not ((available == 0) | (available == 1)).all():
             return None
-        taken: Vector = there * min(1.0, self.size / max(there.sum(), 1))  # the probability of being sampled
-        return taken
+        sampled: Vector = available * min(1.0, self.size / max(available.sum(), 1))
+        return sampled
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The share of rounds in which each client takes part (N,), or None if it has no closed form."""
-        own = self.inner.probabilities
-        if own is not None and self._inner_cohort_size is not None:
-            return np.asarray(own * (min(self.size, self._inner_cohort_size) / self._inner_cohort_size), np.float64)
-        return None if own is None else rhythm.compute_mean_probabilities(self)
+        """The fraction of rounds in which each client takes part, or None if it has no closed form."""
+        base = self.inner.probabilities
+        if base is not None and self._inner_cohort_size is not None:
+            return np.asarray(base * (min(self.size, self._inner_cohort_size) / self._inner_cohort_size), np.float64)
+        return None if base is None else rhythm.compute_mean_probabilities(self)

@@ -19,14 +19,14 @@ Positive = Annotated[float, Gt(0)]
 
 @dataclass(frozen=True, kw_only=True)
 class SpeedLaw(ABC):
-    """A distribution of client speeds. Each subclass has a field `law: Literal["..."]`."""
+    """Base class for distributions of client speeds. A subclass sets `law` to its name in a scenario."""
 
     @abstractmethod
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
-        """Return positive speeds (N,). Adding a client must not change the speeds of the others."""
+        """Return one positive speed per client. Adding a client must not change the speeds of the others."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, error message) for options of the speed distribution that contradict each other."""
         yield from ()
 
 
@@ -36,29 +36,29 @@ class LogNormal(SpeedLaw):
 
     law: Literal["lognormal"] = "lognormal"
     median: Positive
-    """The median speed."""
+    """The median speed of the clients."""
     sigma: Annotated[float, Ge(0)] = 1.0
-    """The standard deviation of the logarithm."""
+    """The standard deviation of the logarithm of the clients' speeds."""
 
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
-        """Return the speeds (N,)."""
+        """Draw each client's speed from the log-normal distribution."""
         return self.median * np.exp(self.sigma * rng.standard_normal(num_clients))
 
 
 @dataclass(frozen=True, kw_only=True)
 class TwoSpeeds(SpeedLaw):
-    """Two speeds: the first round(share * N) of the N clients get `high`, and the others get `low`."""
+    """Two speeds: the first `share` of the clients get `high`, and the others get `low`."""
 
     law: Literal["two_level"] = "two_level"
     share: Annotated[float, Ge(0), Le(1)] = 0.5
-    """Share of fast clients."""
+    """The fraction of the clients that are fast. It is rounded to whole clients."""
     high: Positive
-    """Speed of the first clients."""
+    """The speed of the fast clients."""
     low: Positive
-    """Speed of the rest."""
+    """The speed of the slow clients."""
 
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
-        """Return the speeds (N,)."""
+        """Return each client's speed: `high` for the first clients, and `low` for the rest."""
         return np.where(np.arange(num_clients) < round(self.share * num_clients), self.high, self.low)
 
 
@@ -68,16 +68,16 @@ class UniformSpeeds(SpeedLaw):
 
     law: Literal["uniform"] = "uniform"
     low: Positive
-    """Smallest speed."""
+    """The lowest speed that a client can have."""
     high: Positive
-    """Largest speed."""
+    """The highest speed that a client can have."""
 
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
-        """Return the speeds (N,)."""
+        """Draw each client's speed uniformly between `low` and `high`."""
         return self.low + (self.high - self.low) * rng.random(num_clients)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for an empty range."""
+        """Yield (key, error message) if `low` exceeds `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
@@ -90,7 +90,7 @@ Speeds = (
 
 
 def check_speeds(speeds: Speeds) -> Iterator[tuple[str, str]]:
-    """Yield (key relative to the speed, message) for speeds that are invalid for any number of clients."""
+    """Yield (key, error message) if a device speed is not positive and finite, or its distribution is invalid."""
     if isinstance(speeds, SpeedLaw):
         yield from speeds.problems()
     elif not all(0 < speed < np.inf for speed in np.atleast_1d(np.asarray(speeds, dtype=np.float64))):
@@ -98,7 +98,10 @@ def check_speeds(speeds: Speeds) -> Iterator[tuple[str, str]]:
 
 
 def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Vector:
-    """Return the speeds (N,) for the option `name`. Each option has its own random generator."""
+    """Convert a number, list or distribution of device speeds to an array with one entry per client.
+
+    `name` is the option that holds the speeds. Each option has its own random generator.
+    """
     if isinstance(speeds, SpeedLaw):
         return np.asarray(speeds.draw(stream(seed, f"devices.{name}"), num_clients), dtype=np.float64)
     return np.broadcast_to(np.asarray(speeds, dtype=np.float64), (num_clients,)).copy()

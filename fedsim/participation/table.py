@@ -20,7 +20,7 @@ Mask = npt.NDArray[np.bool_]
 
 @dataclass(frozen=True, eq=False)
 class CsvTable:
-    """A table of numbers.
+    """A table of numbers read from a file, with the line number of each row for error messages.
 
     Attributes
     ----------
@@ -38,12 +38,12 @@ class CsvTable:
         return len(self.lines)
 
     def report_rows(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
-        """Return a problem with the column `key` for each row of a mask. `message` gets the index of the row."""
+        """Return an error for column `key` in each row that a mask marks. `message` maps a row index to its text."""
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
     def raise_problems(self, problems: list[Problem]) -> None:
-        """Raise a ScenarioError with these problems and the unread rows, if there are any."""
+        """Raise a ScenarioError with the given errors and those of the unparsable rows, if there are any."""
         raise_problems(self.path, [*self.unread, *problems])
 
 
@@ -59,45 +59,47 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
     """
     cells = read_cells(path, names)
     matches = [matching_columns(cells.names, name) for name in names]
-    if any(len(found) != 1 for found in matches):
+    if any(len(indices) != 1 for indices in matches):
         message = f"the header must have the columns {','.join(names)}, got {','.join(cells.names)[:200]!r}"
         raise ReadError(path, message, cells.header_line)
     if not len(cells.lines):
         raise ReadError(path, "has no rows below its header", cells.header_line)
-    places = {name: found[0] for name, found in zip(names, matches, strict=True)}
+    column_indices = {name: indices[0] for name, indices in zip(names, matches, strict=True)}
     parser = NumberParser(cells, decimal)
-    columns = {name: parser.parse(place).values for name, place in places.items()}
-    good = np.all([np.isfinite(values) for values in columns.values()], axis=0)
+    columns = {name: parser.parse(index).values for name, index in column_indices.items()}
+    valid = np.all([np.isfinite(values) for values in columns.values()], axis=0)
     # A short row is fine if only ignored columns are missing.
-    ragged = {row: count for row, count in cells.irregular.items() if count > len(cells.names) or not good[row]}
-    good[list(ragged)] = False
-    problems = [] if good.all() else _row_problems(cells, places, columns, ragged)
-    if not good.any():
+    ragged = {row: count for row, count in cells.irregular.items() if count > len(cells.names) or not valid[row]}
+    valid[list(ragged)] = False
+    problems = [] if valid.all() else _describe_invalid_rows(cells, column_indices, columns, ragged)
+    if not valid.any():
         raise_problems(path, problems)
-    return CsvTable(path, {name: values[good] for name, values in columns.items()}, cells.lines[good], tuple(problems))
+    return CsvTable(
+        path, {name: values[valid] for name, values in columns.items()}, cells.lines[valid], tuple(problems)
+    )
 
 
-def _row_problems(
-    cells: TableCells, places: dict[str, int], columns: dict[str, Vector], ragged: dict[int, int]
+def _describe_invalid_rows(
+    cells: TableCells, column_indices: dict[str, int], columns: dict[str, Vector], ragged: dict[int, int]
 ) -> list[Problem]:
     file, width = str(cells.path), len(cells.names)
     problems = [
         Problem(file, int(cells.lines[row]), 1, "", f"has {count} fields instead of {width}")
         for row, count in ragged.items()
     ]
-    texts = [cells.get_column(place) for place in range(max(places.values()) + 1)]
-    for name, place in places.items():
+    texts = [cells.get_column(index) for index in range(max(column_indices.values()) + 1)]
+    for name, index in column_indices.items():
         for row in np.flatnonzero(~np.isfinite(columns[name])).tolist():
             if row not in ragged:
-                start = 1 + sum(len(column[row]) + 1 for column in texts[:place])
-                message = f"must be a finite number, got {texts[place][row].strip()!r}"
+                start = 1 + sum(len(column[row]) + 1 for column in texts[:index])
+                message = f"must be a finite number, got {texts[index][row].strip()!r}"
                 problems.append(Problem(file, int(cells.lines[row]), start, name, message))
     return problems
 
 
 def unknown_clients(table: CsvTable, num_clients: int) -> list[Problem]:
-    """Return a problem for each row whose `client` is not an id from 0 to N - 1."""
-    given = table.columns["client"]
-    wrong = (given != np.floor(given)) | (given < 0) | (given >= num_clients)
+    """Return an error for each table row whose `client` column is not a valid client ID."""
+    clients = table.columns["client"]
+    wrong = (clients != np.floor(clients)) | (clients < 0) | (clients >= num_clients)
     allowed = f"clients are numbered 0 to {num_clients - 1}"
-    return table.report_rows(wrong, "client", lambda row: f"{given[row]:g} does not exist ({allowed})")
+    return table.report_rows(wrong, "client", lambda row: f"{clients[row]:g} does not exist ({allowed})")

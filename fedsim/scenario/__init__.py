@@ -1,4 +1,4 @@
-"""Read a YAML file into a validated, immutable `Scenario`, or report all of its problems with file and line."""
+"""Load and validate scenarios. A scenario is the configuration of an experiment, usually written as a YAML file."""
 
 from fedsim.scenario.checks.notices import warnings, why_nobody
 from fedsim.scenario.identity import by_content, holder, read_inputs, scenario_hash

@@ -1,4 +1,4 @@
-"""The `card:` section, which describes a paper's experiment: its source, its claims and a quick form."""
+"""The `card:` section, which describes a published experiment to reproduce: its source and the claims to test."""
 
 from __future__ import annotations
 
@@ -19,106 +19,109 @@ NEEDS_TARGET = "needs card.target, the value that the metric has to reach"
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """The paper and code that the experiment and its claims come from."""
+    """The paper and the code repository that a reproduced experiment comes from."""
 
     paper: Text
-    """The citation: authors, title or method, venue and arXiv number."""
+    """The citation of the paper: authors, title or method, venue and arXiv number."""
     code: Text = NOT_READ
     """The authors' code repository, if it was consulted."""
     commit: Text = NOT_READ
-    """The commit of that repository that was consulted."""
+    """The commit of the authors' code repository that was consulted."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Goal:
-    """The target value of a metric, for rounds_to_target."""
+    """A target value for a metric. `rounds_to_target` counts the rounds that a run needs to reach it."""
 
     metric: Text
-    """The name of the metric."""
+    """The name of the metric that must reach the target, such as test_accuracy."""
     value: float
-    """The value to reach."""
+    """The value that the metric must reach."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the target can never be reached."""
-        if (why := check_rankable(self.metric)) is not None:
-            yield "metric", why
-        elif (never := check_target_range(self.metric, self.value)) is not None:
-            yield "value", never
+        """Yield (key, error message) if the metric is unknown or can never reach the target value."""
+        if (metric_error := check_rankable(self.metric)) is not None:
+            yield "metric", metric_error
+        elif (value_error := check_target_range(self.metric, self.value)) is not None:
+            yield "value", value_error
 
 
 @dataclass(frozen=True, kw_only=True)
 class Published:
-    """A result that the paper reports."""
+    """A result that a paper reports, which is shown next to the reproduced result."""
 
     of: Text
-    """The label of the `compare:` entry that corresponds to the result."""
+    """The label of the entry under `compare:` that reproduces the paper's result."""
     metric: Text = "test_accuracy"
-    """The metric, or rounds_to_target. Use fedsim's units: accuracies are fractions, not percentages."""
+    """The name of the metric that the paper reports, or rounds_to_target. Use fedsim's units: accuracies are fractions,
+    not percentages."""
     value: float
-    """The reported value."""
+    """The value that the paper reports."""
     spread: float | None = None
-    """The reported uncertainty: the number after the plus-minus sign."""
+    """The uncertainty that the paper reports: the number after the plus-minus sign."""
     where: Text
-    """The table, figure or page of the paper."""
+    """The table, figure or page of the paper that reports the result."""
     at: At = field(default=None, metadata=LATER)
-    """The round that the result refers to, or `best` for the best evaluation. The default is the final value."""
+    """The round that the paper's result refers to, or `best` for the best evaluation. The default is the end of the
+    run."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Hours:
-    """The expected running time on two cores."""
+    """The expected running time of a reproduced experiment on two CPU cores."""
 
     full: Annotated[float, Gt(0)]
-    """Hours for the full experiment."""
+    """The running time of the full experiment, in hours."""
     quick: Annotated[float, Gt(0)]
-    """Hours for the quick form."""
+    """The running time with `--quick`, in hours."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
-    """A paper's experiment: its source, differences from the paper, claims, running time and quick form.
+    """Describes how to reproduce a paper's experiment: the source, the claims to test and a shorter version.
 
     `fedsim reproduce` runs the entries of `compare:` and tests the claims.
     """
 
     title: Text
-    """A one-line title."""
+    """A one-line title for the reproduced experiment."""
     source: Source
-    """The paper, and its code if that was consulted."""
+    """The paper that the experiment comes from, and its code if that was consulted."""
     ours: tuple[Text, ...] = ()
-    """The differences from the paper, and the choices made where the paper's setting is unknown."""
+    """How this experiment differs from the paper, and which values were chosen where the paper does not give them."""
     files: str | None = None
     """The data files that the user must provide, and where to put them, if `fedsim data get` cannot download them."""
     claims: Annotated[tuple[Claim, ...], MinLen(1)]
-    """The claims to test."""
+    """The paper's claims that `fedsim reproduce` tests."""
     published: tuple[Published, ...] = ()
     """Results that the paper reports, shown next to the measured ones."""
     seeds: Annotated[int, Ge(1)] = 5
-    """The number of seeds, starting at the scenario's seed."""
+    """The number of seeds to run, counting up from the scenario's seed."""
     last: Annotated[int, Ge(1)] = 1
-    """Final values are averaged over this many evaluations."""
+    """The final value of a metric is the mean of this many evaluations at the end of the run."""
     baseline: str | None = None
-    """The entry that the tables compare the others with. The default is the first."""
+    """The label of the entry under `compare:` that the result tables use as the baseline. The default is the first
+    entry."""
     target: Goal | None = None
-    """The target for rounds_to_target."""
+    """The metric and the value that a run must reach. `rounds_to_target` counts the rounds until it does."""
     hours: Hours
-    """The expected running time."""
+    """The expected running time of the experiment on two CPU cores."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
-    """The overrides for `--quick`, by dotted key: {rounds: 100, card.seeds: 3}."""
+    """The settings that `--quick` overrides to shorten the experiment, by dotted key: {rounds: 100, card.seeds: 3}."""
 
     @property
     def metrics(self) -> tuple[str, ...]:
-        """The metrics that claims and published numbers are about."""
-        named = [*(one.metric for one in self.claims), *(one.metric for one in self.published)]
+        """The names of the metrics that the paper's claims and published results refer to."""
+        named = [*(result.metric for result in self.claims), *(result.metric for result in self.published)]
         return tuple(dict.fromkeys(name for name in named if name != ROUNDS))
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a missing target and for unknown metrics."""
-        for place, claim in enumerate(self.claims):
+        """Yield (key, error message) for unknown metrics, and for `rounds_to_target` without `card.target`."""
+        for index, claim in enumerate(self.claims):
             if claim.metric == ROUNDS and self.target is None:
-                yield f"claims.{place}.metric", NEEDS_TARGET
-        for place, one in enumerate(self.published):
-            if one.metric == ROUNDS and self.target is None:
-                yield f"published.{place}.metric", NEEDS_TARGET
-            for key, why in check_measure(one.metric, one.at):
-                yield f"published.{place}.{key}", why
+                yield f"claims.{index}.metric", NEEDS_TARGET
+        for index, result in enumerate(self.published):
+            if result.metric == ROUNDS and self.target is None:
+                yield f"published.{index}.metric", NEEDS_TARGET
+            for key, message in check_measure(result.metric, result.at):
+                yield f"published.{index}.{key}", message

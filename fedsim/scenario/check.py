@@ -1,4 +1,4 @@
-"""Validate a tree against a config class: build the immutable config, and report every problem with its location."""
+"""Validate parsed YAML against a config class. Build the config object, or report each error with its location."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Annotated, Any, Final, get_args
 
-import annotated_types as at
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 from pydantic_core import ErrorDetails
@@ -22,7 +21,7 @@ from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PythonObject
 from fedsim.plugins.suggestions import find_closest_name
-from fedsim.scenario.messages import describe, did_you_mean, format_value, join_with_or
+from fedsim.scenario.messages import describe, did_you_mean, format_value, get_length_limits, join_with_or
 from fedsim.scenario.tree import (
     ListNode,
     MappingEntry,
@@ -40,8 +39,8 @@ from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, 
 INVALID: Final = object()
 """The result for a value that failed validation."""
 
-ANY_NUMBER: Final = "also infinities, and nan"
-"""An annotation that allows infinity and NaN."""
+ANY_NUMBER: Final = "allow infinity and NaN"
+"""A type annotation marker that lets a float be infinite or NaN."""
 
 MAX_UNKNOWN = 10
 MAX_PROBLEMS = 200
@@ -51,7 +50,7 @@ Path = tuple[str, ...]
 
 @dataclass
 class ValidationContext:
-    """The problems found so far, and the context that validation needs.
+    """Collects the errors found while a scenario is validated, and holds what the validation needs to know.
 
     Attributes
     ----------
@@ -65,16 +64,19 @@ class ValidationContext:
     folder: str = "."
     places: Sequence[int] = ()
     words: bool = False
-    """Whether a bare name or a Python object was expanded into a mapping."""
+    """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
 
     def to_file_path(self, path: Path) -> Path:
-        """Return a key path with the `compare:` index that it has in the file."""
+        """Return a key path in which the index under `compare:` is the one in the user's file.
+
+        The indices can differ, because variants are removed from that list before it is validated.
+        """
         if path[:1] != ("compare",) or len(path) == 1 or not self.places:
             return path
         return ("compare", str(self.places[int(path[1])]), *path[2:])
 
     def add(self, place: SourceLocation, path: Path, message: str) -> None:
-        """Record a problem. At most `MAX_PROBLEMS` are kept, and the last one says so."""
+        """Record a validation error. At most `MAX_PROBLEMS` errors are kept, and the last one says so."""
         path = self.to_file_path(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
             message += " (further problems are not listed)"
@@ -82,29 +84,38 @@ class ValidationContext:
             self.problems.append(Problem(place.file, place.line, place.column, ".".join(path), message))
 
 
-def read(node: Node, annotation: Any, path: Path, key: SourceLocation, report: ValidationContext) -> Any:
-    """Return the validated value of a node, or INVALID. Missing keys are reported at `key`, the location of its key."""
+def read(node: Node, annotation: Any, path: Path, key_location: SourceLocation, report: ValidationContext) -> Any:
+    """Validate a parsed YAML node against a type annotation. Return its value, or INVALID after reporting errors.
+
+    Missing keys are reported at `key_location`, the location of the node's own key.
+    """
     if is_broken(node):
         return INVALID
     allowed = get_allowed_values(annotation)
-    chosen = allowed.members is not None or allowed.extension_point is not None
-    if chosen and isinstance(node, ScalarNode) and isinstance(whole := expand_shorthand(node, allowed), MappingNode):
-        node, key, report.words = whole, node.place, True
+    selects_class = allowed.members is not None or allowed.extension_point is not None
+    if (
+        selects_class
+        and isinstance(node, ScalarNode)
+        and isinstance(expanded := expand_shorthand(node, allowed), MappingNode)
+    ):
+        node, key_location, report.words = expanded, node.place, True
     if isinstance(node, MappingNode) and allowed.members is not None:
-        cls = _choose_config_class(node, allowed, path, key, report)
+        cls = _choose_config_class(node, allowed, path, key_location, report)
         # Assume the likely choice, to report the other problems in the same pass.
-        if cls is None and (meant := _with_closest_tag(node, allowed)) is not None:
-            return read(meant, annotation, path, key, report)
-        return INVALID if cls is None else read_config(node, cls, path, key, report, allowed.members)
+        if cls is None and (corrected := _correct_misspelled_tag(node, allowed)) is not None:
+            return read(corrected, annotation, path, key_location, report)
+        return INVALID if cls is None else read_config(node, cls, path, key_location, report, allowed.members)
     if isinstance(node, ListNode) and allowed.item is not None:
-        return _read_items(node, allowed, path, report)
+        return _validate_list(node, allowed, path, report)
     if allowed.leaf is not None and not (allowed.structured and _expects_mapping(node, allowed)):
-        value, wrong = read_leaf(to_plain_value(node), allowed.leaf)
-        for below, message in wrong:
-            found = find_nearest_node(node, below)
-            if not is_broken(found):
-                report.add(found.place, (*path, *below), message if below else _with_mapping(message, allowed))
-        return INVALID if wrong else value
+        value, errors = read_leaf(to_plain_value(node), allowed.leaf)
+        for subpath, message in errors:
+            inner = find_nearest_node(node, subpath)
+            if not is_broken(inner):
+                report.add(
+                    inner.place, (*path, *subpath), message if subpath else _add_mapping_to_message(message, allowed)
+                )
+        return INVALID if errors else value
     report.add(
         node.place,
         path,
@@ -116,7 +127,7 @@ def read(node: Node, annotation: Any, path: Path, key: SourceLocation, report: V
 def read_config(
     node: MappingNode, cls: type, path: Path, key: SourceLocation, report: ValidationContext, others: Mapping[str, type]
 ) -> Any:
-    """Return a config object, or INVALID if a key is invalid or the config's own `problems()` yields anything."""
+    """Build a config object from a parsed YAML mapping. Return INVALID after reporting errors if it is invalid."""
     known = get_config_keys(cls)
     # Only the options of built-in components must be finite.
     if issubclass(cls, PluginConfig) or not cls.__module__.startswith("fedsim."):
@@ -124,26 +135,26 @@ def read_config(
     if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
         node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.place)
-    values, sound = read_keys(node, known, path, key, report, others=others)
+    values, valid = read_keys(node, known, path, key, report, others=others)
     if any(value is INVALID for value in values.values()) or any(
         spec.required and name not in values for name, spec in known.items()
     ):
         return INVALID
     try:
-        with _blame_plugin(cls):
+        with _attribute_errors_to_plugin(cls):
             config = cls(**values)
             own_check = getattr(cls, "problems", None)  # Defining `problems` is optional.
-            found = [] if own_check in (None, Strategy.problems) else list(config.problems())
-            found = [] if found and is_accepted() else found
+            problems = [] if own_check in (None, Strategy.problems) else list(config.problems())
+            problems = [] if problems and is_accepted() else problems
     except (ScenarioError, PluginError, ValueError) as error:
-        found, sound = [("", str(error))], False
-    for name, message in found:
-        below = tuple(filter(None, name.split(".")))
-        report.add(find_nearest_node(node, below).place, (*path, *below), message)
-    return config if sound and not found else INVALID
+        problems, valid = [("", str(error))], False
+    for name, message in problems:
+        subpath = tuple(filter(None, name.split(".")))
+        report.add(find_nearest_node(node, subpath).place, (*path, *subpath), message)
+    return config if valid and not problems else INVALID
 
 
-def _blame_plugin(cls: type) -> AbstractContextManager[None]:
+def _attribute_errors_to_plugin(cls: type) -> AbstractContextManager[None]:
     return running_user_code(str(cls.plugin_ref.text)) if issubclass(cls, PluginConfig) else nullcontext()
 
 
@@ -157,29 +168,31 @@ def read_keys(
     complete: bool = True,
     others: Mapping[str, type] | None = None,
 ) -> tuple[dict[str, Any], bool]:
-    """Return the values of the known keys (possibly INVALID), and whether no key is unknown or missing.
+    """Validate each key of a parsed YAML mapping. Return the values, and whether no key is unknown or missing.
 
-    Missing keys are reported only if the text is `complete`. `others` are the other members of the tagged union, by
-    tag.
+    An invalid value is returned as INVALID. Missing keys are reported only if the YAML text is `complete`. `others`
+    holds the alternative config classes by name, for hints about unknown keys.
     """
     unknown = [(name, entry.key) for name, entry in node.entries.items() if name not in known]
-    for name, place in unknown[:MAX_UNKNOWN]:
-        report.add(place, (*path, name), f"unknown key{_unknown_key_hint(name, known, path, report, others or {})}")
+    for name, location in unknown[:MAX_UNKNOWN]:
+        report.add(
+            location, (*path, name), f"unknown key{_suggest_for_unknown_key(name, known, path, report, others or {})}"
+        )
     if len(unknown) > MAX_UNKNOWN:
         report.add(unknown[MAX_UNKNOWN][1], path, f"{len(unknown) - MAX_UNKNOWN} more keys here are unknown")
-    sound = not unknown
+    valid = not unknown
     values: dict[str, Any] = {}
     for name, spec in known.items():
         if name in node.entries:
             entry = node.entries[name]
             values[name] = read(entry.node, spec.annotation, (*path, name), entry.key, report)
         elif spec.required and complete:
-            sound = False
+            valid = False
             report.add(key, (*path, name), f"is missing; {describe_expected(spec.annotation)}")
-    return values, sound
+    return values, valid
 
 
-def _unknown_key_hint(
+def _suggest_for_unknown_key(
     name: str, known: Mapping[str, ConfigKey], path: Path, report: ValidationContext, others: Mapping[str, type]
 ) -> str:
     """Return a hint for an unknown key: an option of another choice, a typo, or a key of another section."""
@@ -191,23 +204,23 @@ def _unknown_key_hint(
     hint = did_you_mean(name, known)
     if hint:
         return hint
-    home = report.homes.get(name, "")
-    if home and home.split(".")[0] not in path:
-        return f"; did you mean {home!r}?"
+    usual_path = report.homes.get(name, "")
+    if usual_path and usual_path.split(".")[0] not in path:
+        return f"; did you mean {usual_path!r}?"
     return f" (allowed here: {', '.join(known)})" if known else "; no keys are allowed here"
 
 
 def describe_expected(annotation: Any) -> str:
-    """Describe the value that a missing key needs."""
+    """Describe the values that a type annotation allows, for the error message about a missing key."""
     allowed = get_allowed_values(annotation)
-    words = [describe(allowed.leaf)] if allowed.leaf is not None else []
-    return f"give {join_with_or([*words, *([_describe_mapping(allowed)] if allowed.structured else [])])}"
+    descriptions = [describe(allowed.leaf)] if allowed.leaf is not None else []
+    return f"give {join_with_or([*descriptions, *([_describe_mapping(allowed)] if allowed.structured else [])])}"
 
 
 def _choose_config_class(
     node: MappingNode, allowed: AllowedValues, path: Path, key: SourceLocation, report: ValidationContext
 ) -> type | None:
-    """Return the config class that the mapping's tag selects. If there is none, report it and return None."""
+    """Return the config class that a mapping selects by its `kind` or `name`, or report an error and return None."""
     assert allowed.members is not None
     if allowed.key is None:
         return allowed.members[""]
@@ -219,78 +232,67 @@ def _choose_config_class(
     if is_broken(tag):
         return None
     given = tag.value if isinstance(tag, ScalarNode) else None
-    if (
-        allowed.extension_point is not None
-        and given not in allowed.members
-        and allowed.extension_point.is_plugin_name(given)
-    ):
+    if allowed.extension_point is not None and given not in allowed.members and allowed.is_plugin_name(given):
         keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.key}
         return _resolve_plugin_config(given, allowed.extension_point, keys, tag.place, (*path, allowed.key), report)
     if not isinstance(given, str) or given not in allowed.members:
-        words = [
+        names = [
             *allowed.members,
             *(allowed.extension_point.list_installed_names() if allowed.extension_point is not None else ()),
         ]
-        hint = (_suggest_alternative(given, allowed) or did_you_mean(given, words)) if isinstance(given, str) else ""
-        message = f"must be one of {', '.join(words)}; got {format_value(to_plain_value(tag))}{hint}"
+        hint = (_suggest_alternative(given, allowed) or did_you_mean(given, names)) if isinstance(given, str) else ""
+        message = f"must be one of {', '.join(names)}; got {format_value(to_plain_value(tag))}{hint}"
         report.add(tag.place, (*path, allowed.key), message)
         return None
     return allowed.members[given]
 
 
 def _suggest_alternative(name: str, allowed: AllowedValues) -> str:
-    """Return a hint from a choice that offers the requested method under another name, or an empty string."""
+    """Return a hint if a built-in component offers the requested method under another name, and "" otherwise."""
     hints = (cls.suggest_usage(name) for cls in (allowed.members or {}).values() if hasattr(cls, "suggest_usage"))
     return next((f"; {hint}" for hint in hints if hint), "")
 
 
-def _with_closest_tag(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
-    """Return the mapping with its misspelled tag replaced by the closest choice, or None if no choice is close."""
+def _correct_misspelled_tag(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
+    """Return a copy of a mapping with its misspelled `kind` or `name` corrected, or None if no name is similar."""
     tag = node.entries.get(str(allowed.key))
     given = to_plain_value(tag.node) if tag is not None else None
-    if (
-        tag is None
-        or not isinstance(given, str)
-        or (allowed.extension_point is not None and allowed.extension_point.is_plugin_name(given))
-    ):
+    if tag is None or not isinstance(given, str) or allowed.is_plugin_name(given):
         return None
-    meant = find_closest_name(given, allowed.members or ())
-    if meant is None or _suggest_alternative(given, allowed):
+    closest = find_closest_name(given, allowed.members or ())
+    if closest is None or _suggest_alternative(given, allowed):
         return None
     return MappingNode(
-        {**node.entries, str(allowed.key): MappingEntry(tag.key, ScalarNode(meant, tag.node.place))}, node.place
+        {**node.entries, str(allowed.key): MappingEntry(tag.key, ScalarNode(closest, tag.node.place))}, node.place
     )
 
 
 def _resolve_plugin_config(
-    given: Any,
+    reference: Any,
     extension_point: ExtensionPoint,
     keys: Mapping[str, Node],
-    place: SourceLocation,
+    location: SourceLocation,
     path: Path,
     report: ValidationContext,
 ) -> type | None:
-    """Return the config class of a plugin, or report why it does not fit. `keys` are the rest of its section."""
+    """Load a plugin and return its config class, or report an error. `keys` holds the plugin's options."""
     lazy = getattr(keys.get("lazy"), "value", None) is True
     try:
-        return extension_point.resolve_config_class(given, report.folder, list(keys), "sample" if lazy else "all")
+        return extension_point.resolve_config_class(reference, report.folder, list(keys), "sample" if lazy else "all")
     except InvalidPluginError as error:
-        report.add(place, path, str(error))
+        report.add(location, path, str(error))
         return None
 
 
-def _read_items(node: ListNode, allowed: AllowedValues, path: Path, report: ValidationContext) -> Any:
+def _validate_list(node: ListNode, allowed: AllowedValues, path: Path, report: ValidationContext) -> Any:
     values = [
         read(item, allowed.item, (*path, str(number)), item.place, report) for number, item in enumerate(node.items)
     ]
-    shortest = max((m.min_length for m in allowed.marks if isinstance(m, (at.MinLen, at.Len))), default=0)
-    longest = min(
-        (m.max_length for m in allowed.marks if isinstance(m, (at.MaxLen, at.Len)) if m.max_length), default=None
-    )
+    shortest, longest = get_length_limits(allowed.marks)
     if len(values) < shortest:
         report.add(node.place, path, f"must be a list of at least {shortest}, got {format_value(to_plain_value(node))}")
         return INVALID
-    if longest is not None and len(values) > longest:
+    if longest and len(values) > longest:
         report.add(node.place, path, f"must be a list of at most {longest}, got {format_value(to_plain_value(node))}")
         return INVALID
     if any(value is INVALID for value in values):
@@ -299,12 +301,12 @@ def _read_items(node: ListNode, allowed: AllowedValues, path: Path, report: Vali
 
 
 def _expects_mapping(node: Node, allowed: AllowedValues) -> bool:
-    """Return whether the error should describe the mapping, because the only other allowed value is null."""
+    """Return whether a key allows only a mapping or null, and the given value is not null."""
     return allowed.leaf is type(None) and not (isinstance(node, ScalarNode) and node.value is None)
 
 
-def _with_mapping(message: str, allowed: AllowedValues) -> str:
-    """Add the allowed mapping to a message that describes only the allowed leaf values."""
+def _add_mapping_to_message(message: str, allowed: AllowedValues) -> str:
+    """Extend an error message that lists the allowed plain values, if the key also accepts a mapping."""
     if not allowed.structured or ", got " not in message:
         return message
     start, end = message.split(", got ", 1)
@@ -327,7 +329,7 @@ MAX_REPORTED = 10
 
 @lru_cache(maxsize=1024)
 def build_validator(annotation: Any) -> TypeAdapter[Any]:
-    """Return a strict pydantic validator for a leaf type. A type that pydantic does not support accepts anything."""
+    """Return a strict pydantic validator for a type. For a type that pydantic does not support, it accepts anything."""
     try:
         return TypeAdapter(annotation, config=ConfigDict(strict=True, allow_inf_nan=ANY_NUMBER in get_args(annotation)))
     except PydanticUserError:
@@ -335,7 +337,7 @@ def build_validator(annotation: Any) -> TypeAdapter[Any]:
 
 
 def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
-    """Return the validated value and a list of (relative key path, message) for its errors.
+    """Validate a plain value against a type. Return the converted value and a list of (key path, error message).
 
     >>> read_leaf(3, float)
     (3.0, [])
@@ -350,24 +352,23 @@ def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, .
     try:
         return build_validator(annotation).validate_json(text), []
     except ValidationError as error:
-        first = error.errors(include_url=False)
-    errors, chosen = first, annotation
+        errors, chosen = error.errors(include_url=False), annotation
     if isinstance(value, (list, dict)):
         for arm in get_union_members(annotation):
-            found = _collect_validation_errors(text, arm)
+            arm_errors = _collect_validation_errors(text, arm)
             # Report the errors of the union member that validated deepest into the value.
-            if found and _get_error_depth(value, found) > _get_error_depth(
+            if arm_errors and _get_error_depth(value, arm_errors) > _get_error_depth(
                 value, errors if chosen is not annotation else []
             ):
-                errors, chosen = found, arm
+                errors, chosen = arm_errors, arm
     return None, _format_errors(value, chosen, errors)
 
 
 def _find_unwritable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a message for each Python object in a value that cannot be written to a file."""
     if isinstance(value, PythonObject):
-        kinds = "text, numbers, lists, mappings and the configs of its own sections"
-        yield path, f"a scenario holds {kinds}; got {value}"
+        kinds = "text, numbers, lists, mappings and fedsim's config objects"
+        yield path, f"a scenario can contain only {kinds}; got {value}"
     elif isinstance(value, Mapping):
         for name, inner in value.items():
             yield from _find_unwritable_objects(inner, (*path, name))
@@ -385,53 +386,46 @@ def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]
 
 
 def _get_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
-    """Return the depth in the value at which a union member first failed. The deepest is probably the intended one."""
+    """Return how deeply nested the first validation error is. The union member that gets deepest was probably meant."""
     return min((len(_get_error_path(value, error["loc"])) for error in errors), default=0)
 
 
 def _get_error_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
-    """Return the part of pydantic's error location that exists in the value. The rest names members of unions."""
+    """Return the key path of a pydantic error, without the parts that name union members."""
     keys = []
     for part in location:
-        if not (_is_place(value, part) or _is_key(value, part)):
+        is_index = isinstance(value, list) and isinstance(part, int) and part < len(value)
+        if not (is_index or (isinstance(value, dict) and part in value)):
             break
         value = value[part]
         keys.append(str(part))
     return tuple(keys)
 
 
-def _is_place(value: Any, part: int | str) -> bool:
-    return isinstance(value, list) and isinstance(part, int) and part < len(value)
-
-
-def _is_key(value: Any, part: int | str) -> bool:
-    return isinstance(value, dict) and part in value
-
-
 def _format_errors(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list[tuple[tuple[str, ...], str]]:
-    found: dict[tuple[str, ...], str] = {}
+    messages: dict[tuple[str, ...], str] = {}
     for error in errors:
         keys = _get_error_path(value, error["loc"])
         given, allowed = value, annotation
         for key in keys:
             given = given[int(key)] if isinstance(given, list) else given[key]
             allowed = get_item_type(allowed, key)
-        found.setdefault(keys, format_validation_error(given, allowed))
-    listed = list(found.items())
+        messages.setdefault(keys, format_validation_error(given, allowed))
+    listed = list(messages.items())
     if len(listed) > MAX_REPORTED:
         listed = [*listed[:MAX_REPORTED], ((), f"{len(listed) - MAX_REPORTED} more values here are wrong")]
     return listed
 
 
 def format_validation_error(given: Any, annotation: Any) -> str:
-    """Return a message with the allowed values and the given value.
+    """Return an error message that states which values a type allows and which value was given.
 
     >>> from typing import Literal
     >>> format_validation_error("dorp", Literal["fail", "drop"])
     "must be 'fail' or 'drop', got 'dorp'; did you mean 'drop'?"
     """
-    words = [word for arm in get_union_members(annotation) for word in get_args(arm) if isinstance(word, str)]
-    hint = did_you_mean(given, words) if isinstance(given, str) else ""
+    choices = [choice for arm in get_union_members(annotation) for choice in get_args(arm) if isinstance(choice, str)]
+    hint = did_you_mean(given, choices) if isinstance(given, str) else ""
     if (isinstance(given, float) and given in (float("inf"), float("-inf"))) or given != given:
         hint = "; it must be finite"
     return f"must be {describe(annotation)}, got {format_value(given)}{hint}"

@@ -1,4 +1,4 @@
-"""A testable claim of a paper: one metric of one strategy, compared with another strategy or with a number."""
+"""A paper's claim in testable form: a strategy's metric is compared with another strategy or with a number."""
 
 from __future__ import annotations
 
@@ -12,55 +12,57 @@ from fedsim.core.config.plain import LATER
 from fedsim.metrics.registry import check_metric_name, check_rankable
 
 ROUNDS = "rounds_to_target"
-"""The name of the measure that counts the rounds until the card's target is reached."""
+"""The name of the derived metric that counts the rounds until a run reaches `card.target`."""
 Side = Literal["above", "below", "within"]
 At = Annotated[int, Ge(1)] | Literal["best"] | None
-"""Which value of a run counts: that of one round, the best of all rounds, or the final value."""
+"""Selects which evaluation of a run to use: a round number, "best" for the best one, or None for the final one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """A claim that the entry `of` is `above`, `below` or `within` a margin of another compared entry or of a number.
+    """A testable claim that one strategy's metric is above, below or close to another strategy's metric or a number.
 
-    Let d be the difference, for each seed, to the other entry (scaled by `times`) or to the number. The claim is d > by
-    (above), d < -by (below) or -by <= d <= by (within).
+    For each seed, let d be the value of the entry `of` minus the other value (multiplied by `times`). `above` claims
+    d > by, `below` claims d < -by, and `within` claims -by <= d <= by.
     """
 
     says: Annotated[str, MinLen(1)]
-    """The claim in words."""
+    """The paper's claim as a sentence, for the report."""
     metric: Annotated[str, MinLen(1)] = "test_accuracy"
-    """A metric, or rounds_to_target (the rounds needed to reach `card.target`). A metric is averaged over the last
-    `card.last` evaluations; variances and biases are averaged over all rounds.
-    """
+    """The metric that the claim is about, or rounds_to_target (the rounds needed to reach `card.target`). A metric is
+    averaged over the last `card.last` evaluations. Variances and biases are averaged over all rounds."""
     of: Annotated[str, MinLen(1)]
     """The label of the `compare:` entry that the claim is about: fedvarp, fedstale:beta=0.2, or a variant's name."""
     above: str | float | None = None
-    """The label of another entry, or a number, that `of` is claimed to exceed."""
+    """Claim that the metric is higher than this number, or than the metric of the `compare:` entry with this label."""
     below: str | float | None = None
-    """The label of another entry, or a number, that `of` is claimed to be less than."""
+    """Claim that the metric is lower than this number, or than the metric of the `compare:` entry with this label."""
     within: str | float | None = None
-    """The label of another entry, or a number, from which `of` is claimed to differ by at most `by`."""
+    """Claim that the metric differs by at most `by` from this number, or from the metric of the `compare:` entry with
+    this label."""
     by: float = 0.0
-    """The margin, in the metric's unit. A negative margin means "not worse by more than this"."""
+    """The margin of the comparison, in the metric's unit. A negative margin means "not worse by more than this"."""
     times: Annotated[float, Gt(0)] = 1.0
-    """A factor for the other entry's value: {of: a, below: b, times: 0.25} claims that a is below a quarter of b."""
+    """A factor that multiplies the other entry's metric: {of: a, below: b, times: 0.25} claims that a is below a
+    quarter of b."""
     at: At = field(default=None, metadata=LATER)
-    """The round whose value counts, or `best` for each run's best evaluation. The default is the final value."""
+    """The round at which the metric is compared, or `best` for each run's best evaluation. The default is the end of
+    the run."""
 
     @property
     def side(self) -> Side:
-        """The kind of comparison: above, below or within."""
+        """The kind of comparison that the claim makes: "above", "below" or "within"."""
         return "above" if self.above is not None else "below" if self.below is not None else "within"
 
     @property
     def other(self) -> str | float:
-        """The label or number that `of` is compared with."""
-        found: str | float | None = getattr(self, self.side)
-        assert found is not None, "a validated claim has exactly one side"
-        return found
+        """What the claim compares its strategy with: the label of another `compare:` entry, or a number."""
+        value: str | float | None = getattr(self, self.side)
+        assert value is not None, "a validated claim has exactly one side"
+        return value
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each way in which the claim is incomplete or cannot be tested."""
+        """Yield (key, error message) for each way in which the claim is incomplete or cannot be tested."""
         given = [side for side in ("above", "below", "within") if getattr(self, side) is not None]
         if len(given) != 1:
             yield (
@@ -90,18 +92,18 @@ class Claim:
 
 
 def check_measure(metric: str, at: At) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) if the metric is unknown, or has no value at `at`."""
+    """Yield (key, error message) if a metric is unknown, or cannot be read at the requested round."""
     if metric == ROUNDS:
         if at is not None:
             yield "at", f"does not apply to {ROUNDS}, which is one number per run; remove it"
-    elif (why := check_metric_name(metric, ROUNDS)) is not None:
-        yield "metric", why
-    elif at == "best" and (why := check_rankable(metric)) is not None:
-        yield "at", why
+    elif (message := check_metric_name(metric, ROUNDS)) is not None:
+        yield "metric", message
+    elif at == "best" and (message := check_rankable(metric)) is not None:
+        yield "at", message
 
 
 def describe_measure(metric: str, at: At) -> str:
-    """Return the name of a metric with the round that counts.
+    """Return a label for a metric at a given round, at its best evaluation, or at the end of the run.
 
     >>> [describe_measure("test_loss", at) for at in (None, 10, "best")]
     ['test_loss', 'test_loss in round 10', 'best test_loss']

@@ -1,7 +1,7 @@
-"""Results that a later version computes differently, because an earlier version was wrong.
+"""The bug fixes that changed numerical results, so that fedsim can report when a stored run is affected.
 
-A correction does not change the scenario hash, so stored runs still open and resume. This table lets `resume`,
-`verify` and studies report that a stored run is affected. Each entry is also listed under Numerics in the changelog.
+A fix does not change the scenario hash, so stored runs still open and resume. `resume`, `verify` and studies use this
+table. Each entry is also listed under Numerics in the changelog.
 """
 
 from __future__ import annotations
@@ -15,29 +15,32 @@ from fedsim.strategies.fednova import FedNova
 
 @dataclass(frozen=True)
 class CorrectedResult:
-    """A numerical fix. It affects runs that began with a run folder format older than `since`."""
+    """A bug fix that changed numerical results. It affects runs that began in a folder format older than `since`."""
 
     since: int
     applies: Callable[[Scenario], bool]
     what: str
 
 
-def _fednova_without_plain_sgd(scenario: Scenario) -> bool:
+def _is_fednova_without_plain_sgd(scenario: Scenario) -> bool:
     client = scenario.client
-    rule = scenario.strategy.rule  # in a clustered strategy, the inner rule
+    rule = scenario.strategy.rule  # For a clustered strategy, this is its inner rule.
     changed = client.optimizer == "sgd" and bool(client.momentum or client.proximal_mu or client.rate_by_step)
     return isinstance(rule, FedNova) and changed
 
 
 CORRECTED = (
-    CorrectedResult(2, _fednova_without_plain_sgd, "FedNova with momentum, a proximal term or a per-step schedule"),
+    CorrectedResult(2, _is_fednova_without_plain_sgd, "FedNova with momentum, a proximal term or a per-step schedule"),
 )
 
 
 def corrected_results(scenario: Scenario, first_format: int) -> list[str]:
-    """Return a sentence for each correction that affects a run which began in the folder format `first_format`."""
+    """Return a message for each numerical bug fix that was released after a stored run began and affects that run.
+
+    `first_format` is the version of the run folder format in which the run began.
+    """
     return [
-        f"{one.what} was corrected after this run began (see Numerics in the changelog)"
-        for one in CORRECTED
-        if first_format < one.since and one.applies(scenario)
+        f"{fix.what} was corrected after this run began (see Numerics in the changelog)"
+        for fix in CORRECTED
+        if first_format < fix.since and fix.applies(scenario)
     ]

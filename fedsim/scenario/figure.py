@@ -1,4 +1,4 @@
-"""The `figure:` section of a scenario. The options of `fedsim figure` override it."""
+"""The `figure:` section of a scenario, which sets the default axes and layout for `fedsim figure`."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class Figure:
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
 
     x: str = ROUND
-    """The x axis: round, or a metric such as virtual_s, client_updates or bytes_up. Per-round bytes and seconds are
-    accumulated."""
+    """The quantity on the x axis: `round`, or a metric such as virtual_s, client_updates or bytes_up. Bytes and seconds
+    are summed over the rounds so far."""
     y: Annotated[tuple[str, ...], MinLen(1)] | None = None
     """The metrics to plot, one panel each. The default is the runs' main test metric, such as test_accuracy."""
     panels: str | None = None
@@ -30,8 +30,8 @@ class Figure:
     """The figure's width in a two-column paper. The default is `column` for up to three panels, else `text`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each unknown metric."""
+        """Yield (key, error message) for each unknown metric on an axis of the figure."""
         for key, names in (("x", () if self.x == ROUND else (self.x,)), ("y", self.y or ())):
             for name in names:
-                if (why := check_metric_name(name)) is not None:
-                    yield key, why
+                if (message := check_metric_name(name)) is not None:
+                    yield key, message

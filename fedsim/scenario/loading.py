@@ -1,4 +1,4 @@
-"""Build a validated scenario from a file, its base, `--set` options and sweep values, or report all problems."""
+"""Load a scenario: merge its file, its base file and its overrides, validate the result and report all errors."""
 
 from __future__ import annotations
 
@@ -57,11 +57,25 @@ def load(path: str | os.PathLike[str], overrides: Overrides = ()) -> Scenario:
     path : the scenario file.
     overrides : values that replace the file's, as text (`a.b=c`) or as (dotted key, value) pairs.
 
+    Returns
+    -------
+    The validated scenario, with all defaults filled in.
+
     Raises
     ------
     ScenarioError : the file, its base or an override is invalid. The error lists all problems.
+
+    Examples
+    --------
+    >>> from pathlib import Path
+    >>> from tempfile import TemporaryDirectory
+    >>> with TemporaryDirectory() as folder:
+    ...     file = Path(folder, "demo.yaml")
+    ...     _ = file.write_text("{name: demo, rounds: 5, data: {dataset: digits, clients: 4}, model: linear}")
+    ...     load(file, ["rounds=3"]).rounds
+    3
     """
-    return _validate(_with_objects(read_scenario(path, overrides)))
+    return _validate(_insert_provided_objects(read_scenario(path, overrides)))
 
 
 def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: str | None = None) -> Scenario:
@@ -72,6 +86,10 @@ def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: 
     mapping : the keys of a scenario file. The values may include NumPy numbers, tuples and paths.
     overrides : values that replace the scenario's, as text (`a.b=c`) or as (dotted key, value) pairs.
     folder : the folder that relative input paths are resolved against. The default is the working directory.
+
+    Returns
+    -------
+    The validated scenario, with all defaults filled in.
 
     Raises
     ------
@@ -84,7 +102,7 @@ def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: 
     >>> scenario.rounds, scenario.num_clients
     (5, 4)
     """
-    return _validate(_with_objects(read_mapping(mapping, overrides, folder)))
+    return _validate(_insert_provided_objects(read_mapping(mapping, overrides, folder)))
 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
@@ -96,6 +114,10 @@ def override(scenario: Scenario, overrides: Overrides) -> Scenario:
     ----------
     scenario : the scenario to start from. It is not changed.
     overrides : values that replace the scenario's, as text (`a.b=c`) or as (dotted key, value) pairs.
+
+    Returns
+    -------
+    The new, validated scenario.
 
     Raises
     ------
@@ -112,18 +134,35 @@ def override(scenario: Scenario, overrides: Overrides) -> Scenario:
 
 
 def quick_form(scenario: Scenario) -> Scenario:
-    """Return the scenario with the overrides in `card.quick` applied.
+    """Return the short version of a paper's experiment, as `fedsim reproduce --quick` runs it.
+
+    Parameters
+    ----------
+    scenario : a scenario with a `card:` section. Any other scenario is returned unchanged.
+
+    Returns
+    -------
+    The scenario with the overrides in `card.quick` applied.
 
     Raises
     ------
-    ScenarioError : the quick form is invalid. The error lists all problems with their locations.
+    ScenarioError : the overrides give an invalid scenario. The error lists all problems with their locations.
+
+    Examples
+    --------
+    >>> card = {"title": "Demo", "source": {"paper": "Demo"}, "hours": {"full": 1, "quick": 0.1},
+    ...         "claims": [{"says": "FedAvg learns", "of": "fedavg", "above": 0.5}], "quick": {"rounds": 5}}
+    >>> scenario = from_dict({"name": "demo", "rounds": 500, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}, "card": card})
+    >>> quick_form(scenario).rounds
+    5
     """
     assert scenario.origin is not None, "a card always has an origin"
     origin = scenario.origin
-    raw, written = RawScenario(origin.file, origin.folder, origin.tree), find_node(origin.tree, ("card", "quick"))
-    if scenario.card is None or not isinstance(written, MappingNode):
+    raw, quick_node = RawScenario(origin.file, origin.folder, origin.tree), find_node(origin.tree, ("card", "quick"))
+    if scenario.card is None or not isinstance(quick_node, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
-    return _validate(apply_values(raw, [(key, entry.node) for key, entry in written.entries.items()]))
+    return _validate(apply_values(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
 
 
 def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides = ()) -> list[Scenario]:
@@ -155,85 +194,85 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
         raw = read_mapping(source, overrides, None)
     else:
         raw = read_scenario(source, overrides)
-    whole = _validate(raw)
+    scenario = _validate(raw)
     sweep = None if raw.tree is None else raw.tree.entries.get("sweep")
-    if raw.tree is None or whole.sweep is None or sweep is None or not isinstance(sweep.node, MappingNode):
-        return [whole]
-    count = prod(len(values) for values in whole.sweep.values())
+    if raw.tree is None or scenario.sweep is None or sweep is None or not isinstance(sweep.node, MappingNode):
+        return [scenario]
+    count = prod(len(values) for values in scenario.sweep.values())
     if count > MAX_RUNS:
         raise ScenarioError(
             [build_problem(sweep.key, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")]
         )
-    single = replace(raw, tree=MappingNode({k: e for k, e in raw.tree.entries.items() if k != "sweep"}, raw.tree.place))
+    single = replace(raw, tree=variants.remove_sections(raw.tree, "sweep"))
     axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, ListNode)}
     runs: list[Scenario] = []
     problems: dict[Problem, None] = {}
     for values in product(*axes.values()):
         try:
-            runs.append(
-                _validate(apply_values(single, [(key, value) for key, value in zip(axes, values, strict=True)]))
-            )
+            runs.append(_validate(apply_values(single, list(zip(axes, values, strict=True)))))
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
-    problems |= {} if problems else dict.fromkeys(_duplicate_values(runs, axes, whole.sweep))
+    problems |= {} if problems else dict.fromkeys(_find_duplicate_sweep_values(runs, axes, scenario.sweep))
     if problems:
         raise ScenarioError(list(problems))
     return runs
 
 
-def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: Mapping[str, Any]) -> Iterator[Problem]:
-    """Yield a problem for each mapping in a sweep that gives the same scenario as an earlier value of its key."""
-    apart = len(runs)
+def _find_duplicate_sweep_values(
+    runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: Mapping[str, Any]
+) -> Iterator[Problem]:
+    """Yield an error for each sweep value that is written differently from an earlier one but means the same."""
+    stride = len(runs)
     for key, items in axes.items():
-        apart //= len(items)  # The stride of this key in `runs`; the last key varies fastest.
+        stride //= len(items)  # The last key varies fastest.
         if any(isinstance(value, Mapping) for value in sweep[key]):
-            along = runs[: apart * len(items) : apart]
-            for place, run in enumerate(along):
-                if run in along[:place]:
-                    text = f"{format_value(sweep[key][place])} is listed twice in different spellings; remove one"
-                    yield build_problem(items[place].place, f"sweep.{key}.{place}", text)
+            along = runs[: stride * len(items) : stride]
+            for index, run in enumerate(along):
+                if run in along[:index]:
+                    text = f"{format_value(sweep[key][index])} is listed twice in different spellings; remove one"
+                    yield build_problem(items[index].place, f"sweep.{key}.{index}", text)
 
 
 def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
-    """Return a scenario's original input with overrides, or its fields if it was modified or has no origin."""
+    """Apply overrides to the input that a scenario was read from, or to its fields if that input is out of date."""
     if scenario.origin is not None and _validate(reread_tree(scenario.origin, ())) == scenario:
         return reread_tree(scenario.origin, overrides)
     return read_mapping({key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder)
 
 
 def _validate(raw: RawScenario) -> Scenario:
-    """Validate a tree: first the structure, then each section's own checks, then the checks across sections."""
+    """Validate a parsed scenario: first its structure, then each section, and then the combination of sections."""
     if raw.tree is None:
         raise ScenarioError(_sort_problems(raw.problems, raw.file))
     report = ValidationContext(list(raw.problems), map_keys_to_paths(Scenario), input_folder(raw.tree, raw.folder))
-    whole = raw.tree
-    # These sections override the others, so bare names must be expanded first.
-    if {"compare", "sweep"} & whole.entries.keys():
-        whole = expand_all_shorthands(whole, Scenario, report.folder)
+    full_tree = raw.tree
+    # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
+    if {"compare", "sweep"} & full_tree.entries.keys():
+        full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
     known = get_config_keys(Scenario)
-    top = whole.place if whole.place.file else SourceLocation(raw.file)
-    tree: MappingNode = whole
-    written: tuple[variants.RawVariant, ...] = ()
-    if "compare" in whole.entries:
-        tree, written, report.places = variants.extract_variants(whole, known, report)
+    root_location = full_tree.place if full_tree.place.file else SourceLocation(raw.file)
+    tree: MappingNode = full_tree
+    raw_variants: tuple[variants.RawVariant, ...] = ()
+    if "compare" in full_tree.entries:
+        tree, raw_variants, report.places = variants.extract_variants(full_tree, known, report)
     tree, search = searches.extract_search(tree, report) if "sweep" in tree.entries else (tree, None)
-    values, _ = read_keys(tree, known, (), top, report, complete=raw.complete)
-    sound = {key: value for key, value in values.items() if value is not INVALID}
+    values, _ = read_keys(tree, known, (), root_location, report, complete=raw.complete)
+    valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
         for name, spec in known.items():
             if name not in values and not spec.required:
-                sound[name] = spec.factory() if spec.factory else spec.default
-    sound["folder"] = os.path.normpath(report.folder)
-    for path, message in check_across_sections(sound):
+                valid[name] = spec.factory() if spec.factory else spec.default
+    valid["folder"] = os.path.normpath(report.folder)
+    for path, message in check_across_sections(valid):
         if not is_accepted():
             report.add(find_nearest_node(tree, path).place, path, message)
-    for path, message in _sweep_problems(sound.get("sweep") or {}, search):
-        report.add(find_nearest_node(whole, path).place, path, message)
-    lines: list[Variant] = []
+    for path, message in _find_sweep_problems(valid.get("sweep") or {}, search):
+        report.add(find_nearest_node(full_tree, path).place, path, message)
+    built_variants: list[Variant] = []
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
         try:
-            lines = _build_variants(replace(raw, problems=()), tree, str(sound["name"]), written)
+            built_variants = _build_variants(replace(raw, problems=()), tree, str(valid["name"]), raw_variants)
         except ScenarioError as error:
             report.problems.extend(error.problems)
     problems = _sort_problems(report.problems, raw.file)
@@ -241,37 +280,38 @@ def _validate(raw: RawScenario) -> Scenario:
         raise ScenarioError(problems)
     if search is not None:
         _check_search_bounds(raw, tree, search)
-        sound["sweep"] = None  # Its lists are now part of the search space.
+        valid["sweep"] = None  # Its lists are now part of the search space.
     if report.words:
-        whole = expand_all_shorthands(whole, Scenario, report.folder)
-    origin = ScenarioOrigin(file=raw.file, folder=raw.folder, tree=whole, variants=tuple(lines), search=search)
-    return _fill_node_and_host_counts(Scenario(**sound, origin=origin))
+        full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
+    origin = ScenarioOrigin(
+        file=raw.file, folder=raw.folder, tree=full_tree, variants=tuple(built_variants), search=search
+    )
+    return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
 
 
 def _build_variants(
-    raw: RawScenario, tree: MappingNode, name: str, written: Sequence[variants.RawVariant]
+    raw: RawScenario, tree: MappingNode, name: str, raw_variants: Sequence[variants.RawVariant]
 ) -> list[Variant]:
-    """Return each variant under `compare:` as a complete scenario.
-
-    Raises ScenarioError with all problems of all variants.
-    """
-    found: list[Variant] = []
+    """Build a complete scenario for each variant under `compare:`. Raise ScenarioError with the errors of all."""
+    built: list[Variant] = []
     problems: dict[Problem, None] = {}
-    for one in written:
-        values = [*one.values.items(), ("name", variants.build_run_name(name, one))]
+    for variant in raw_variants:
+        values = [*variant.values.items(), ("name", variants.build_run_name(name, variant))]
         try:
-            whole = _validate(apply_values(replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY)), values))
+            scenario = _validate(apply_values(replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY)), values))
         except ScenarioError as error:
-            problems.update(dict.fromkeys(replace(p, key=one.key_in_compare(p.key)) for p in error.problems))
+            problems.update(dict.fromkeys(replace(p, key=variant.key_in_compare(p.key)) for p in error.problems))
         else:
-            found.append(Variant(position=one.position, name=one.name, says=one.overridden_keys, scenario=whole))
+            built.append(
+                Variant(position=variant.position, name=variant.name, says=variant.overridden_keys, scenario=scenario)
+            )
     if problems:
         raise ScenarioError(_sort_problems(list(problems), raw.file))
-    return found
+    return built
 
 
 def _check_search_bounds(raw: RawScenario, tree: MappingNode, search: searches.ParsedSearch) -> None:
-    """Raise ScenarioError if a range's bound or a list's value in a search gives an invalid scenario."""
+    """Raise ScenarioError if a bound or a listed value of a hyperparameter search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
     base = replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY))
     for key, node in search.ends:
@@ -284,7 +324,7 @@ def _check_search_bounds(raw: RawScenario, tree: MappingNode, search: searches.P
 
 
 def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
-    """Return the scenario with the numbers of nodes and hosts filled in, where the number of clients is known."""
+    """Fill in the default numbers of client groups (nodes) and workers (hosts), if the client count is known."""
     count = scenario.num_clients
     if count is None:
         return scenario
@@ -295,42 +335,42 @@ def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
     return replace(scenario, engine=engine)
 
 
-def _sweep_problems(
+def _find_sweep_problems(
     sweep: Mapping[str, Any], search: searches.ParsedSearch | None
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
         sweep = {**sweep, **search.ranges}
-        why = None if search.how.metric is None else check_rankable(search.how.metric)
-        if why is not None:
-            yield ("sweep", "metric"), why
+        message = None if search.how.metric is None else check_rankable(search.how.metric)
+        if message is not None:
+            yield ("sweep", "metric"), message
     for key in sweep:
         first = key.split(".")[0]
         known = [name for name in get_config_keys(Scenario) if name not in OF_A_STUDY | {"folder"}]
         if first not in known:
             yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
-        for place in _find_repeated_positions(values):
-            yield ("sweep", key, str(place)), f"{format_value(values[place])} is listed twice; remove the duplicate"
+        for index in _find_repeated_positions(values):
+            yield ("sweep", key, str(index)), f"{format_value(values[index])} is listed twice; remove the duplicate"
 
 
 def _find_repeated_positions(values: Sequence[Any]) -> Iterator[int]:
     """Yield the positions of the values that equal an earlier one. 1 equals 1.0, but 1 does not equal true."""
     scalars: set[tuple[bool, Any]] = set()  # A set keeps a long list of seeds from taking quadratic time.
     others: list[Any] = []
-    for place, value in enumerate(values):
+    for index, value in enumerate(values):
         if isinstance(value, int | float | str | None):
             key = (isinstance(value, bool), value)
             if key in scalars:
-                yield place
+                yield index
             scalars.add(key)
         else:
             if value in others:
-                yield place
+                yield index
             others.append(value)
 
 
 def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:
-    """Deduplicate, escape and sort the problems: the file's by line, then the base's, then the overrides'."""
+    """Remove duplicate errors and sort the rest by line: first the scenario file, then its base, then overrides."""
 
     def rank(problem: Problem) -> int:
         return 2 if problem.column == 0 else 0 if problem.file == file else 1
@@ -342,62 +382,66 @@ def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:
     ]
 
 
-_given: ContextVar[Overrides] = ContextVar("objects", default=())
+_provided_objects: ContextVar[Overrides] = ContextVar("objects", default=())
 
 
 @contextmanager
 def providing_objects(values: Overrides) -> Iterator[None]:
     """Within this context, resolve references such as `object:Net` to the matching objects in `values`."""
-    token = _given.set(values)
+    token = _provided_objects.set(values)
     try:
         yield
     finally:
-        _given.reset(token)
+        _provided_objects.reset(token)
 
 
-def _with_objects(raw: RawScenario) -> RawScenario:
-    """Replace the `object:` references in a tree with the objects that were passed to `providing_objects`."""
-    if raw.tree is None or not _given.get():
+def _insert_provided_objects(raw: RawScenario) -> RawScenario:
+    """Replace references such as `object:Net` in a parsed scenario with the objects given to `providing_objects`."""
+    if raw.tree is None or not _provided_objects.get():
         return raw
-    tree = _assign_places(raw.tree, ())
+    tree = _replace_object_references(raw.tree, ())
     assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
 
-def _assign_places(node: Node, path: tuple[str, ...]) -> Node:
+def _replace_object_references(node: Node, path: tuple[str, ...]) -> Node:
     if isinstance(node, MappingNode):
-        inside = {
-            name: MappingEntry(entry.key, _assign_places(entry.node, (*path, name)))
+        entries = {
+            name: MappingEntry(entry.key, _replace_object_references(entry.node, (*path, name)))
             for name, entry in node.entries.items()
         }
-        return MappingNode(inside, node.place)
+        return MappingNode(entries, node.place)
     if isinstance(node, ListNode):
         return ListNode(
-            tuple(_assign_places(item, (*path, str(number))) for number, item in enumerate(node.items)), node.place
+            tuple(_replace_object_references(item, (*path, str(number))) for number, item in enumerate(node.items)),
+            node.place,
         )
     if not isinstance(node.value, str) or not node.value.startswith(f"{OBJECT}:"):
         return node
-    for option in _given.get():
-        above = () if isinstance(option, str) else tuple(option[0].split("."))
-        if above and path[: len(above)] == above:
-            found = _get_value_at_path(option[1], path[len(above) :], node.place)
+    for option in _provided_objects.get():
+        prefix = () if isinstance(option, str) else tuple(option[0].split("."))
+        if prefix and path[: len(prefix)] == prefix:
+            value = _get_value_at_path(option[1], path[len(prefix) :], node.place)
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
             # The reference must match, or this is a different object.
-            if found is not None and str(resolve_object(found, None, hashing).text) == node.value:
-                return ScalarNode(ObjectText.of(node.value, found), node.place)
+            if value is not None and str(resolve_object(value, None, hashing).text) == node.value:
+                return ScalarNode(ObjectText.of(node.value, value), node.place)
     return node
 
 
-def _get_value_at_path(value: Any, path: Sequence[str], place: SourceLocation) -> Any:
-    """Return the part of a Python value at a relative key path, or None. A final tag key gives the object itself."""
+def _get_value_at_path(value: Any, path: Sequence[str], location: SourceLocation) -> Any:
+    """Return the value at a key path inside nested Python objects, or None if there is none.
+
+    A last key such as `name` or `kind`, which selects a plugin, gives the plugin object itself.
+    """
     if not path:
         return value
     name = path[0]
     if isinstance(value, Mapping) and name in value:
-        return _get_value_at_path(value[name], path[1:], place)
+        return _get_value_at_path(value[name], path[1:], location)
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
-        return _get_value_at_path(value[int(name)], path[1:], place)
+        return _get_value_at_path(value[int(name)], path[1:], location)
     if len(path) == 1:
-        word = expand_object(PythonObject(value), place, name).entries[name].node
-        return word.value.target if isinstance(word, ScalarNode) and isinstance(word.value, PythonObject) else None
-    return _get_value_at_path(getattr(value, name), path[1:], place) if hasattr(value, name) else None
+        tag = expand_object(PythonObject(value), location, name).entries[name].node
+        return tag.value.target if isinstance(tag, ScalarNode) and isinstance(tag.value, PythonObject) else None
+    return _get_value_at_path(getattr(value, name), path[1:], location) if hasattr(value, name) else None

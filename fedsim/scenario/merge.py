@@ -1,4 +1,4 @@
-"""Merge scenario trees: a file overrides its base, and `--set` options and sweep values override both."""
+"""Merge parsed scenarios: a file overrides its base file, and `--set` options and sweep values override both."""
 
 from __future__ import annotations
 
@@ -20,88 +20,92 @@ from fedsim.scenario.tree import (
     respell_keys,
     to_plain_value,
 )
-from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys, get_value_type
+from fedsim.scenario.types import get_allowed_values, get_config_keys, get_value_type
 
 
-def merge_trees(base: Node, over: Node, annotation: Any, report: ValidationContext, path: tuple[str, ...] = ()) -> Node:
-    """Return `base` overridden by `over`. Mappings merge key by key, and other values are replaced.
+def merge_trees(
+    base: Node, override: Node, annotation: Any, report: ValidationContext, path: tuple[str, ...] = ()
+) -> Node:
+    """Merge two parsed YAML values, with `override` taking precedence. Mappings are merged key by key.
 
     Special cases:
 
     - A mapping that selects another member of a tagged union (`kind: ray` over `kind: serial`) keeps only the options
       that both members have with the same type, such as `nodes`.
     - A mapping whose keys are all indices changes single items of a list (`--set model.hidden.0=32`).
-    - A bare name is merged as the mapping that it abbreviates.
+    - A shorthand such as `strategy: fedavg` is merged as the mapping that it abbreviates.
     - A Python object replaces the base.
     """
     if (
         isinstance(base, ListNode)
-        and isinstance(over, MappingNode)
-        and over.entries
-        and all(k.isdecimal() for k in over.entries)
+        and isinstance(override, MappingNode)
+        and override.entries
+        and all(k.isdecimal() for k in override.entries)
     ):
-        return _overlay_items(base, over, annotation, report, path)
-    allowed = get_allowed_values(annotation) if annotation is not None else AllowedValues()
+        return _merge_list_items(base, override, annotation, report, path)
+    allowed = get_allowed_values(annotation)
     base = expand_shorthand(base, allowed)
-    if not (isinstance(over, ScalarNode) and isinstance(over.value, PythonObject)):
-        over = expand_shorthand(over, allowed)
-    if not isinstance(base, MappingNode) or not isinstance(over, MappingNode):
-        return over
+    if not (isinstance(override, ScalarNode) and isinstance(override.value, PythonObject)):
+        override = expand_shorthand(override, allowed)
+    if not isinstance(base, MappingNode) or not isinstance(override, MappingNode):
+        return override
     base = respell_keys(base, allowed, report.folder)
     # The tag that selects the config class can be in either mapping.
-    together = {
+    scalars = {
         key: to_plain_value(e.node)
-        for key, e in {**base.entries, **over.entries}.items()
+        for key, e in {**base.entries, **override.entries}.items()
         if isinstance(e.node, ScalarNode)
     }
-    over = respell_keys(over, allowed, report.folder, together)
+    override = respell_keys(override, allowed, report.folder, scalars)
     merged = (
-        _keep_common_entries(base, over, annotation, report.folder)
-        if _chooses_another(base, over, annotation)
+        _keep_common_entries(base, override, annotation, report.folder)
+        if _selects_another_class(base, override, annotation)
         else dict(base.entries)
     )
-    for name, entry in over.entries.items():
+    for name, entry in override.entries.items():
         if name in merged:
-            inner = get_value_type(annotation, together, name, report.folder)
+            inner = get_value_type(annotation, scalars, name, report.folder)
             entry = MappingEntry(entry.key, merge_trees(merged[name].node, entry.node, inner, report, (*path, name)))
         merged[name] = entry
     return MappingNode(merged, base.place)
 
 
-def _chooses_another(base: MappingNode, over: MappingNode, annotation: Any) -> bool:
-    allowed = get_allowed_values(annotation) if annotation is not None else AllowedValues()
-    if allowed.key is None or allowed.key not in over.entries:
+def _selects_another_class(base: MappingNode, override: MappingNode, annotation: Any) -> bool:
+    allowed = get_allowed_values(annotation)
+    if allowed.key is None or allowed.key not in override.entries:
         return False
     before = to_plain_value(base.entries[allowed.key].node) if allowed.key in base.entries else allowed.otherwise
-    return before is not None and bool(before != to_plain_value(over.entries[allowed.key].node))
+    return before is not None and bool(before != to_plain_value(override.entries[allowed.key].node))
 
 
-def _keep_common_entries(base: MappingNode, over: MappingNode, annotation: Any, folder: str) -> dict[str, MappingEntry]:
-    """Return the entries of `base` that the newly selected config class also has, with the same type."""
+def _keep_common_entries(
+    base: MappingNode, override: MappingNode, annotation: Any, folder: str
+) -> dict[str, MappingEntry]:
+    """Return the options in `base` that still apply after an override selects a different config class."""
     allowed = get_allowed_values(annotation)
     old, new = (
         allowed.choose_class(
             {key: to_plain_value(e.node) for key, e in keys.entries.items() if key == allowed.key}, folder
         )
-        for keys in (base, over)
+        for keys in (base, override)
     )
     if old is None or new is None:
         return {}
     before, after = get_config_keys(old), get_config_keys(new)
-    alike = (
+    shared = (
         name
         for name in before
         if name != allowed.key and name in after and before[name].annotation == after[name].annotation
     )
-    return {name: base.entries[name] for name in alike if name in base.entries}
+    return {name: base.entries[name] for name in shared if name in base.entries}
 
 
-def _overlay_items(
-    base: ListNode, over: MappingNode, annotation: Any, report: ValidationContext, path: tuple[str, ...]
+def _merge_list_items(
+    base: ListNode, override: MappingNode, annotation: Any, report: ValidationContext, path: tuple[str, ...]
 ) -> ListNode:
-    inner = get_allowed_values(annotation).item if annotation is not None else None
+    inner = get_allowed_values(annotation).item
     items = list(base.items)
-    for name, entry in over.entries.items():
+    for name, entry in override.entries.items():
         if int(name) < len(items):
             items[int(name)] = merge_trees(items[int(name)], entry.node, inner, report, (*path, name))
         else:
@@ -111,49 +115,54 @@ def _overlay_items(
 
 
 def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
-    """Yield overrides in groups to apply in order, so that `a.b` is applied after `a` whatever their given order."""
+    """Group overrides by nesting depth, so that `a.b` is applied after `a` regardless of their given order."""
     given = {dotted for dotted, _ in values}
-    depths = [sum(dotted.startswith(f"{above}.") for above in given) for dotted, _ in values]
+    depths = [sum(dotted.startswith(f"{parent}.") for parent in given) for dotted, _ in values]
     for depth in sorted({*depths}):
-        yield [value for value, found in zip(values, depths, strict=True) if found == depth]
+        yield [value for value, value_depth in zip(values, depths, strict=True) if value_depth == depth]
 
 
 def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
     """Drop each override that a later override of a parent key sets again or sets to null."""
 
-    def says(value: tuple[str, Node], dotted: str) -> bool:
-        above, node = value
-        gone = isinstance(node, ScalarNode) and node.value is None
-        below = split_key(dotted)[len(split_key(above)) :]
-        return dotted.startswith(f"{above}.") and (gone or find_node(node, below) is not None)
+    def supersedes(value: tuple[str, Node], dotted: str) -> bool:
+        parent, node = value
+        is_null = isinstance(node, ScalarNode) and node.value is None
+        subpath = split_key(dotted)[len(split_key(parent)) :]
+        return dotted.startswith(f"{parent}.") and (is_null or find_node(node, subpath) is not None)
 
     return [
-        one for place, one in enumerate(values, start=1) if not any(says(later, one[0]) for later in values[place:])
+        item
+        for position, item in enumerate(values, start=1)
+        if not any(supersedes(later, item[0]) for later in values[position:])
     ]
 
 
-def find_tagged_keys(dotted: str, node: Node, kind: Callable[[str], Any]) -> Iterator[str]:
-    """Yield the dotted keys at which a value selects a member of a tagged union. `kind` returns a key's type."""
-    annotation = kind(dotted)
-    allowed = get_allowed_values(annotation) if annotation is not None else AllowedValues()
-    whole = expand_shorthand(node, allowed)
-    if isinstance(whole, MappingNode) and allowed.key in whole.entries:
+def find_tagged_keys(dotted: str, node: Node, get_type: Callable[[str], Any]) -> Iterator[str]:
+    """Yield the dotted keys at which an override selects a config class, as `engine={kind: ray}` does.
+
+    `get_type` returns the type annotation of a dotted key.
+    """
+    annotation = get_type(dotted)
+    allowed = get_allowed_values(annotation)
+    expanded = expand_shorthand(node, allowed)
+    if isinstance(expanded, MappingNode) and allowed.key in expanded.entries:
         yield dotted
     elif isinstance(node, MappingNode):
         for name, entry in node.entries.items():
-            yield from find_tagged_keys(f"{dotted}.{name}", entry.node, kind)
+            yield from find_tagged_keys(f"{dotted}.{name}", entry.node, get_type)
 
 
 def set_null(node: Node, path: Sequence[str]) -> Node:
-    """Return the tree with the value at `path` set to null. If there is no such value, the tree is unchanged."""
+    """Return a copy of a parsed YAML tree with the value at `path` set to null, if that value exists."""
     if not path:
         return ScalarNode(None, node.place)
-    name, *inside = path
+    name, *rest = path
     if isinstance(node, MappingNode) and name in node.entries:
         entry = node.entries[name]
-        return MappingNode({**node.entries, name: MappingEntry(entry.key, set_null(entry.node, inside))}, node.place)
+        return MappingNode({**node.entries, name: MappingEntry(entry.key, set_null(entry.node, rest))}, node.place)
     if isinstance(node, ListNode) and name.isdecimal() and int(name) < len(node.items):
-        items = [set_null(item, inside) if k == int(name) else item for k, item in enumerate(node.items)]
+        items = [set_null(item, rest) if k == int(name) else item for k, item in enumerate(node.items)]
         return ListNode(tuple(items), node.place)
     return node
 
@@ -179,11 +188,11 @@ def split_key(dotted: str) -> list[str]:
     >>> split_key("client.lr"), split_key("sweep.client.lr"), split_key("sweep.client.lr.0")
     (['client', 'lr'], ['sweep', 'client.lr'], ['sweep', 'client.lr', '0'])
     """
-    first, *below = dotted.split(".")
-    if first != "sweep" or len(below) < 2:
-        return [first, *below]
-    place = [below.pop()] if below[-1].isdecimal() else []
-    return [first, ".".join(below), *place]
+    first, *rest = dotted.split(".")
+    if first != "sweep" or len(rest) < 2:
+        return [first, *rest]
+    index = [rest.pop()] if rest[-1].isdecimal() else []
+    return [first, ".".join(rest), *index]
 
 
 def _build_tree(level: dict[str, Any]) -> MappingNode:

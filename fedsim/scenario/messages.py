@@ -14,7 +14,7 @@ _MAX_TEXT = 60
 
 
 def format_value(value: Any) -> str:
-    """Return a value as it would be written in YAML, shortened.
+    """Format a value for an error message, in YAML notation and shortened if it is long.
 
     >>> [format_value(v) for v in (True, None, "x", 1.0, [1, 2], {}, float("nan"))]
     ['true', 'null', "'x'", '1.0', 'a list of 2', 'an empty mapping', '.nan']
@@ -29,7 +29,7 @@ def format_value(value: Any) -> str:
         return f"a mapping with {_format_names(value)}" if value else "an empty mapping"
     if isinstance(value, Sequence):
         return f"a list of {len(value)}" if value else "an empty list"
-    text = str(getattr(value, "__qualname__", value))  # a function has a name
+    text = str(getattr(value, "__qualname__", value))  # Show a function or class by its name.
     return text if len(text) <= _MAX_TEXT else text[:_MAX_TEXT] + "..."
 
 
@@ -49,13 +49,13 @@ def _format_names(names: Iterable[Any]) -> str:
     return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
 
 
-def join_with_or(words: Sequence[str]) -> str:
+def join_with_or(alternatives: Sequence[str]) -> str:
     """Join alternatives with commas and "or".
 
     >>> join_with_or(["a", "b", "c"])
     'a, b or c'
     """
-    return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} or {words[-1]}"
+    return alternatives[0] if len(alternatives) == 1 else f"{', '.join(alternatives[:-1])} or {alternatives[-1]}"
 
 
 _NAMES: dict[Any, str] = {
@@ -92,33 +92,34 @@ def describe(annotation: Any, limits: str = "") -> str:
     return _NAMES.get(annotation, "a mapping") + ("" if annotation is NoneType else limits)
 
 
-def _describe_limits(inner: Any, marks: Sequence[Any]) -> str:
-    return _describe_bounds(marks) + _describe_lengths(marks, "character" if inner is str else "value")
+def _describe_limits(inner: Any, constraints: Sequence[Any]) -> str:
+    return _describe_bounds(constraints) + _describe_lengths(constraints, "character" if inner is str else "value")
 
 
-def _describe_bounds(marks: Sequence[Any]) -> str:
-    low = next(
-        (f"of at least {m.ge}" if isinstance(m, at.Ge) else f"above {m.gt}" for m in marks if _is_lower_bound(m)), ""
+def _describe_bounds(constraints: Sequence[Any]) -> str:
+    lower = [
+        f"of at least {c.ge}" if isinstance(c, at.Ge) else f"above {c.gt}"
+        for c in constraints
+        if isinstance(c, at.Ge | at.Gt)
+    ]
+    upper = [
+        f"at most {c.le}" if isinstance(c, at.Le) else f"below {c.lt}"
+        for c in constraints
+        if isinstance(c, at.Le | at.Lt)
+    ]
+    return " and".join(f" {bound}" for bound in lower[:1] + upper[:1])
+
+
+def get_length_limits(constraints: Sequence[Any]) -> tuple[int, int]:
+    """Return the minimum and maximum length that a type's constraints allow. A maximum of 0 means no limit."""
+    shortest = max((c.min_length for c in constraints if isinstance(c, at.MinLen | at.Len)), default=0)
+    return shortest, min(
+        (c.max_length for c in constraints if isinstance(c, at.MaxLen | at.Len) and c.max_length), default=0
     )
-    high = next(
-        (f"at most {m.le}" if isinstance(m, at.Le) else f"below {m.lt}" for m in marks if _is_upper_bound(m)), ""
-    )
-    return "".join(f" {word}" for word in (low, "and" if low and high else "", high) if word)
 
 
-def _is_lower_bound(mark: Any) -> bool:
-    return isinstance(mark, at.Ge | at.Gt)
-
-
-def _is_upper_bound(mark: Any) -> bool:
-    return isinstance(mark, at.Le | at.Lt)
-
-
-def _describe_lengths(marks: Sequence[Any], unit: str) -> str:
-    least = max((m.min_length for m in marks if isinstance(m, at.MinLen | at.Len)), default=0)
-    most = min(
-        (m.max_length for m in marks if isinstance(m, at.MaxLen | at.Len) if m.max_length is not None), default=0
-    )
-    if most:
-        return f" of {least} to {most} {unit}s"
-    return f" of at least {least} {unit}{'s' if least > 1 else ''}" if least else ""
+def _describe_lengths(constraints: Sequence[Any], unit: str) -> str:
+    shortest, longest = get_length_limits(constraints)
+    if longest:
+        return f" of {shortest} to {longest} {unit}s"
+    return f" of at least {shortest} {unit}{'s' if shortest > 1 else ''}" if shortest else ""

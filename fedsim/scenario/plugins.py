@@ -1,4 +1,4 @@
-"""Find the plugins of a scenario, their source files, and the Python objects that have no source file."""
+"""Find the plugins (user-defined code) that a scenario uses, with their source files and Python objects."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from fedsim.scenario.scenario import Scenario
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 
 Objects = tuple[tuple[str, int, str], ...]
-"""For each object without a source file: its dotted key, its id, and a fingerprint of its contents."""
+"""For each plugin object without a source file: its dotted scenario key, its `id()` and a hash of its contents."""
 
-_had: dict[str, Objects] = {}
-"""The objects that each run in this process used. A run can be reused only with the same, unchanged objects."""
+_objects_by_run: dict[str, Objects] = {}
+"""The plugin objects that each run in this process used. A run can be reused only with the same, unchanged objects."""
 
 
 def find_plugins(scenario: Scenario) -> dict[str, PluginRef]:
@@ -36,9 +36,9 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
     if isinstance(config, PluginConfig):
         yield ".".join((*key, config.key)), config
     if is_dataclass(config) and not isinstance(config, type):
-        for one in fields(config):
-            if not one.metadata.get("internal"):
-                yield from _find_plugin_configs(getattr(config, one.name), (*key, one.name))
+        for field in fields(config):
+            if not field.metadata.get("internal"):
+                yield from _find_plugin_configs(getattr(config, field.name), (*key, field.name))
     elif isinstance(config, Mapping):
         for name, value in config.items():
             yield from _find_plugin_configs(value, (*key, str(name)))
@@ -48,38 +48,44 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
 
 
 def list_unhashable_objects(scenario: Scenario) -> tuple[str, ...]:
-    """Return "key: name" for each object that the scenario hash cannot cover, because it has no source file."""
+    """Return "key: name" for each plugin that has no source file, so that the scenario hash cannot cover it."""
     return tuple(
         f"{key}: {plugin_ref.name}" for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.is_hashed
     )
 
 
 def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
-    """Return (dotted key, object) for each object that cannot be loaded again from its reference."""
+    """Return (dotted key, object) for each plugin that worker processes cannot import, and so must receive."""
     return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.must_be_sent]
 
 
 def list_unhashed_objects(scenario: Scenario) -> Objects:
-    """Return the objects that affect the results but are not covered by the scenario hash. Sinks are excluded."""
-    things = {key: plugin_ref for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.is_hashed}
+    """Return the identity and a content hash of each plugin object that affects results but has no source file.
+
+    Metric sinks are excluded, because they do not affect results.
+    """
     # An id is never reused, because the plugin's config class keeps the object alive.
-    held = {
-        key: (id(one.target), hash_object_contents(one.target))
-        for key, one in things.items()
-        if key.split(".")[0] != "metrics"
-    }
-    return tuple((key, *which) for key, which in held.items())
+    return tuple(
+        (key, id(plugin.target), hash_object_contents(plugin.target))
+        for key, plugin in find_plugins(scenario).items()
+        if not plugin.is_hashed and key.split(".")[0] != "metrics"
+    )
 
 
 def record_objects(run: str, scenario: Scenario) -> None:
-    """Record the objects of a run that is starting, for `used_same_objects`."""
-    _had[run] = list_unhashed_objects(scenario)
+    """Record which in-memory plugin objects a run uses, so that fedsim can later decide whether to reuse the run."""
+    _objects_by_run[run] = list_unhashed_objects(scenario)
 
 
 def used_same_objects(run: object, scenario: Scenario) -> bool:
-    """Return whether a run used the same objects as a scenario. For another process's run, they never are."""
-    now = list_unhashed_objects(scenario)
-    return not now or (now == _had.get(str(run)) and all(inside for _, _, inside in now))
+    """Return whether an earlier run used the same, unchanged in-memory plugin objects as a scenario.
+
+    If the scenario has such objects, this is False for a run that another process started.
+    """
+    current = list_unhashed_objects(scenario)
+    return not current or (
+        current == _objects_by_run.get(str(run)) and all(content_hash for _, _, content_hash in current)
+    )
 
 
 def collect_plugin_sources(scenario: Scenario) -> dict[str, Path]:
@@ -87,34 +93,34 @@ def collect_plugin_sources(scenario: Scenario) -> dict[str, Path]:
 
     If two different files have the same path, the second is placed in a subfolder named after its scenario key.
     """
-    found: dict[str, Path] = {}
+    sources: dict[str, Path] = {}
     for key, plugin_ref in find_plugins(scenario).items():
         for role, path in plugin_ref.files.items():
             if path.suffix != ".py":
                 continue
-            place = role.partition(":")[0]
-            if found.get(place, path) != path:
-                place = f"{key}/{place}"
-            found[place] = path
-    return found
+            relative_path = role.partition(":")[0]
+            if sources.get(relative_path, path) != path:
+                relative_path = f"{key}/{relative_path}"
+            sources[relative_path] = path
+    return sources
 
 
 def reject_edited_plugins(scenario: Scenario) -> None:
     """Raise ScenarioError if a plugin file was edited after import, so that the loaded code differs from the file."""
     read = "was edited since the scenario was read; read it again"
     imported = "was edited since Python imported it; restart Python, or reload it and the modules that import it"
-    found: dict[str, None] = {}  # Used as an ordered set.
+    errors: dict[str, None] = {}  # Used as an ordered set.
     for key, plugin_ref in find_plugins(scenario).items():
-        found |= {
+        errors |= {
             f"{key}: {file}: {read}": None for file in (plugin_ref.home.list_changed_files() if plugin_ref.home else ())
         }
-        found |= {f"{key}: {file}: {imported}": None for file in plugin_ref.list_edited_files()}
-    if found:
-        raise ScenarioError("\n".join(found))
+        errors |= {f"{key}: {file}: {imported}": None for file in plugin_ref.list_edited_files()}
+    if errors:
+        raise ScenarioError("\n".join(errors))
 
 
 def plugin_location_suffix(strategy: object) -> str:
-    """Return " after NAME (FILE:LINE)" for a plugin strategy, to append to a message. Return "" for a built-in one."""
+    """Return " after NAME (FILE:LINE)" for a message about a user-defined strategy, and "" for a built-in one."""
     return (
         f" after {strategy.plugin_ref.text} ({strategy.plugin_ref.location})"
         if isinstance(strategy, PluginConfig)
@@ -123,15 +129,17 @@ def plugin_location_suffix(strategy: object) -> str:
 
 
 def explain_error(scenario: Scenario, error: Exception) -> Exception:
-    """Return the error to report: a failed allocation, an error at the user's own line, or else `error` itself."""
+    """Convert an exception to a clearer one if it is an out-of-memory error or was raised in a plugin's code."""
     if is_allocation_error(error):
         too_large = CapacityError(describe_allocation_error())
         too_large.__cause__ = error
         return too_large
-    place, things = place_of_error(error), find_plugins(scenario)
-    if not things or not place:
+    location, plugins = place_of_error(error), find_plugins(scenario)
+    if not plugins or not location:
         return error
-    whose = (str(t.text) for t in things.values() if any(place.startswith(f"{file}:") for file in t.files.values()))
-    found = wrap_user_error(next(whose, "user code"), error)
-    found.__cause__ = error
-    return found
+    references = (
+        str(t.text) for t in plugins.values() if any(location.startswith(f"{file}:") for file in t.files.values())
+    )
+    wrapped = wrap_user_error(next(references, "user code"), error)
+    wrapped.__cause__ = error
+    return wrapped

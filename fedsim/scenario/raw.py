@@ -1,4 +1,4 @@
-"""Read a scenario's file, its base file and its overrides into one tree, without validating it.
+"""Read a scenario's file, its base file and its overrides into one tree of values, without validating it.
 
 Problems with the YAML text, the base or an override are collected and reported later with the validation errors.
 """
@@ -42,13 +42,13 @@ from fedsim.scenario.tree import (
     to_builtin_types,
     to_plain_value,
 )
-from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys, list_config_classes
+from fedsim.scenario.types import get_allowed_values, get_config_keys, list_config_classes
 
 NO_FILE = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""
 
 PLAIN = frozenset({str, int, float, bool, type(None)})
-"""The scalar types that need no conversion, whatever the key."""
+"""The scalar types that can be stored in a scenario without conversion."""
 
 Overrides = Sequence[str | tuple[str, Any]]
 """Overrides of scenario values: text such as `a.b=c`, or (dotted key, Python value) pairs."""
@@ -56,7 +56,7 @@ Overrides = Sequence[str | tuple[str, Any]]
 
 @dataclass(frozen=True)
 class RawScenario:
-    """A scenario tree before validation. `complete` is False if keys may be missing after a syntax error."""
+    """A parsed scenario before validation. `complete` is False if a syntax error may have hidden some keys."""
 
     file: str
     folder: str
@@ -65,31 +65,31 @@ class RawScenario:
     complete: bool = True
 
 
-def build_problem(place: SourceLocation, key: str, message: str) -> Problem:
-    """Return a `Problem` with the file, line and column of `place`."""
-    return Problem(place.file, place.line, place.column, key, message)
+def build_problem(location: SourceLocation, key: str, message: str) -> Problem:
+    """Create a `Problem` (an error report) for a scenario key at a file, line and column."""
+    return Problem(location.file, location.line, location.column, key, message)
 
 
 def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScenario:
-    """Read a file, merge it with its base, and apply the overrides."""
+    """Parse a scenario file, merge it with the base file that it extends, and apply the overrides."""
     file = os.fspath(path)
     folder = os.path.dirname(os.path.abspath(file))
-    found = _read_file(file, "file")
-    raw = _require_mapping(found, file, folder)
-    return _with_overrides(_with_base(raw), overrides)
+    parsed = _read_file(file, "file")
+    raw = _require_mapping(parsed, file, folder)
+    return _parse_and_apply_overrides(_merge_with_base(raw), overrides)
 
 
 def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
-    """Read a mapping, merge it with its base, and apply the overrides."""
+    """Parse a scenario given as a Python mapping, merge it with the base file it extends, and apply the overrides."""
     report = ValidationContext()
-    found = document.Document(_to_tree(mapping, (), report, Scenario), tuple(report.problems))
-    raw = _require_mapping(found, NO_FILE, os.path.abspath(folder if folder is not None else os.getcwd()))
-    return _with_overrides(_with_base(raw), overrides)
+    parsed = document.Document(_to_tree(mapping, (), report, Scenario), tuple(report.problems))
+    raw = _require_mapping(parsed, NO_FILE, os.path.abspath(folder if folder is not None else os.getcwd()))
+    return _parse_and_apply_overrides(_merge_with_base(raw), overrides)
 
 
 def reread_tree(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
-    """Return the tree that a scenario was read from, with the overrides applied."""
-    return _with_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
+    """Return the parsed input that a scenario was originally read from, with new overrides applied."""
+    return _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
 
 
 def _read_file(file: str, source: Source) -> document.Document:
@@ -115,26 +115,26 @@ def _describe_read_error(file: str, error: Exception) -> str:
     return f"cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
-def _require_mapping(found: document.Document, file: str, folder: str) -> RawScenario:
-    problems = list(found.problems)
-    root = found.root
+def _require_mapping(parsed: document.Document, file: str, folder: str) -> RawScenario:
+    problems = list(parsed.problems)
+    root = parsed.root
     if root is None or (isinstance(root, ScalarNode) and root.value is None):
         if not problems:
             text = "the file is empty; `fedsim new NAME` writes a scenario to start from"
             problems.append(Problem(file, 1, 1, "", text))
-        return RawScenario(file, folder, None, tuple(problems), found.complete)
+        return RawScenario(file, folder, None, tuple(problems), parsed.complete)
     if not isinstance(root, MappingNode):
         text = f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(to_plain_value(root))}"
-        return RawScenario(file, folder, None, (*problems, build_problem(root.place, "", text)), found.complete)
-    return RawScenario(file, folder, root, tuple(problems), found.complete)
+        return RawScenario(file, folder, None, (*problems, build_problem(root.place, "", text)), parsed.complete)
+    return RawScenario(file, folder, root, tuple(problems), parsed.complete)
 
 
-def _with_base(raw: RawScenario) -> RawScenario:
+def _merge_with_base(raw: RawScenario) -> RawScenario:
     """Merge the scenario with the base file that `extends:` names."""
     if raw.tree is None or "extends" not in raw.tree.entries:
         return raw
     entry = raw.tree.entries["extends"]
-    tree = MappingNode({key: e for key, e in raw.tree.entries.items() if key != "extends"}, raw.tree.place)
+    tree = remove_sections(raw.tree, "extends")
 
     def reject(message: str) -> RawScenario:
         return replace(
@@ -149,50 +149,50 @@ def _with_base(raw: RawScenario) -> RawScenario:
         return reject(f"must be the name of a scenario file, got {format_value(name)}")
     if not name.isprintable():
         return reject(f"there is no such file: {format_value(name)}")
-    beside = os.path.dirname(raw.file) if raw.file != NO_FILE else raw.folder
-    file = os.path.normpath(place_of(name, beside))
+    parent_folder = os.path.dirname(raw.file) if raw.file != NO_FILE else raw.folder
+    file = os.path.normpath(place_of(name, parent_folder))
     if os.path.realpath(file) == os.path.realpath(raw.file):
         return reject("a scenario cannot extend itself")
     if not os.path.isfile(file):
-        why = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
-        return reject(f"{file}: {_describe_read_error(file, why)}")
+        error = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
+        return reject(f"{file}: {_describe_read_error(file, error)}")
     folder = os.path.dirname(os.path.abspath(file))
     base = _require_mapping(_read_file(file, "base"), file, folder)
     if base.tree is None:
         return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
     if "extends" in base.tree.entries:
         return reject(f"{file} extends another file; only one level is allowed")
-    own, theirs = input_folder(raw.tree, raw.folder), input_folder(base.tree, folder)
-    below = base.tree if own == theirs else _resolve_paths(base.tree, theirs)
-    report = ValidationContext([*raw.problems, *base.problems], folder=own)
-    merged = merge_trees(remove_sections(below, "folder"), tree, Scenario, report)
+    own_folder, base_folder = input_folder(raw.tree, raw.folder), input_folder(base.tree, folder)
+    base_tree = base.tree if own_folder == base_folder else _resolve_paths(base.tree, base_folder)
+    report = ValidationContext([*raw.problems, *base.problems], folder=own_folder)
+    merged = merge_trees(remove_sections(base_tree, "folder"), tree, Scenario, report)
     assert isinstance(merged, MappingNode)
     return RawScenario(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
 
 
 def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
-    """Return a base file's tree with its relative input paths resolved against `folder`."""
+    """Return a copy of a parsed base file in which relative input paths are resolved against `folder`."""
     tree = expand_all_shorthands(tree, Scenario, folder)
 
-    def moved(node: Node, annotation: Any, below: Node | None = None, *, study: bool = False) -> Node:
-        """Resolve the paths in `node`, which overrides `below`. In a `study` section, keys can be scenario keys."""
+    def resolve(node: Node, annotation: Any, overridden: Node | None = None, *, in_study: bool = False) -> Node:
+        """Resolve the input paths in one node. Inside `compare:` or `sweep:` (`in_study`), keys can be dotted."""
         if isinstance(node, MappingNode):
-            there = below.entries if isinstance(below, MappingNode) else {}
-            together, entries = MappingNode({**there, **node.entries}, node.place), {}
+            base_entries = overridden.entries if isinstance(overridden, MappingNode) else {}
+            merged, entries = MappingNode({**base_entries, **node.entries}, node.place), {}
             for name, entry in node.entries.items():
-                kind = _find_child_type(annotation, together, name, folder)
-                if study and kind is None:
-                    value = moved(entry.node, _get_type_at(tree, folder, name), find_node(tree, name.split(".")))
+                kind = _find_child_type(annotation, merged, name, folder)
+                if in_study and kind is None:
+                    value = resolve(entry.node, _get_type_at(tree, folder, name), find_node(tree, name.split(".")))
                 else:
-                    under = there[name].node if name in there else None
-                    value = moved(entry.node, kind or get_item_type(annotation, name), under, study=study)
+                    base_value = base_entries[name].node if name in base_entries else None
+                    value = resolve(entry.node, kind or get_item_type(annotation, name), base_value, in_study=in_study)
                 entries[name] = MappingEntry(entry.key, value)
             return MappingNode(entries, node.place)
         if isinstance(node, ListNode):
             kinds = (get_item_type(annotation, str(number)) for number in range(len(node.items)))
             # A list where the type allows none holds the values of a sweep.
             items = (
-                moved(item, annotation if kind is Any else kind, below, study=study)
+                resolve(item, annotation if kind is Any else kind, overridden, in_study=in_study)
                 for item, kind in zip(node.items, kinds, strict=True)
             )
             return ListNode(tuple(items), node.place)
@@ -205,43 +205,45 @@ def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
         ):
             file, colon, name = node.value.partition(".py:")
             return ScalarNode(f"{place_of(f'{file}.py', folder)}:{name}", node.place) if colon else node
-        mark, path = get_input_marker(annotation), os.fspath(place_of(node.value, folder))
-        return node if mark is None or (mark.or_name and not os.path.lexists(path)) else ScalarNode(path, node.place)
+        marker, path = get_input_marker(annotation), os.fspath(place_of(node.value, folder))
+        return (
+            node if marker is None or (marker.or_name and not os.path.lexists(path)) else ScalarNode(path, node.place)
+        )
 
     sections = {
-        name: MappingEntry(entry.key, moved(entry.node, _get_type_at(tree, folder, name), study=name in OF_A_STUDY))
+        name: MappingEntry(
+            entry.key, resolve(entry.node, _get_type_at(tree, folder, name), in_study=name in OF_A_STUDY)
+        )
         for name, entry in tree.entries.items()
     }
     return MappingNode(sections, tree.place)
 
 
 def input_folder(tree: MappingNode, folder: str) -> str:
-    """Return the folder for a tree's relative paths: its `folder` key if given, else the folder of its file."""
+    """Return the folder for a scenario's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
     value = to_plain_value(given.node) if given is not None else None
     return os.path.normpath(place_of(value, folder)) if isinstance(value, str) else folder
 
 
 def _get_type_at(tree: Node, folder: str, dotted: str) -> Any:
-    """Return the type of the value at a dotted key."""
+    """Return the type annotation of the scenario value at a dotted key."""
     annotation: Any = Scenario
-    for place, name in enumerate(names := dotted.split(".")):
-        above = find_node(tree, names[:place])
-        inner = get_allowed_values(annotation).item if annotation is not None and name.isdecimal() else None
-        annotation = inner or _find_child_type(annotation, above or MappingNode({}, tree.place), name, folder)
+    for depth, name in enumerate(names := dotted.split(".")):
+        parent = find_node(tree, names[:depth])
+        inner = get_allowed_values(annotation).item if name.isdecimal() else None
+        annotation = inner or _find_child_type(annotation, parent or MappingNode({}, tree.place), name, folder)
     return annotation
 
 
 def _find_child_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
     """Return the type of the value under a key, or None if unknown. Among several types, prefer an input path."""
-    found = _candidate_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
-    return next(filter(get_input_marker, found), found[0] if found else None)
+    candidates = _list_candidate_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
+    return next(filter(get_input_marker, candidates), candidates[0] if candidates else None)
 
 
-def _candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
-    """Return a key's type in the selected config class or, if that class lacks the key, in all other candidates."""
-    if annotation is None:
-        return []
+def _list_candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
+    """Return a key's type in the selected config class. If that class lacks the key, return its types in the others."""
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
     chosen = get_allowed_values(annotation).choose_class(tags, folder)
     members = (
@@ -252,7 +254,7 @@ def _candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str)
     return [get_config_keys(cls)[name].annotation for cls in members if name in get_config_keys(cls)]
 
 
-def _with_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
+def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
     """Apply overrides. The value in a text override `a.b=c` is parsed as YAML; a Python value is used as given.
 
     Errors name the override as the user wrote it.
@@ -260,32 +262,32 @@ def _with_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
     values: list[tuple[str, Node]] = []
     problems = list(raw.problems)
     for number, option in enumerate(overrides, start=1):
-        place = SourceLocation(f"--set {_format_override(option)}", number, 0, "--set")
+        location = SourceLocation(f"--set {_format_override(option)}", number, 0, "--set")
         if not isinstance(option, str):
             report = ValidationContext()
-            node = _assign_place(
-                _to_tree(option[1], tuple(option[0].split(".")), report, *_expected_type(raw, option[0])), place
+            node = _set_location(
+                _to_tree(option[1], tuple(option[0].split(".")), report, *_get_expected_type(raw, option[0])), location
             )
-            problems.extend(replace(p, file=place.file, line=number, column=0) for p in report.problems)
+            problems.extend(replace(p, file=location.file, line=number, column=0) for p in report.problems)
             values.append((option[0], _keep_section_keys(raw, option[0], node)))
             continue
         dotted, equals, text = option.partition("=")
         if not equals or not dotted.strip():
             problems.append(
-                build_problem(place, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
+                build_problem(location, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
             )
             continue
-        found = document.read(text.encode("utf-8", "replace"), "--set", "--set")
-        if found.problems:
-            problems.extend(build_problem(place, dotted.strip(), p.message) for p in found.problems)
+        parsed = document.read(text.encode("utf-8", "replace"), "--set", "--set")
+        if parsed.problems:
+            problems.extend(build_problem(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
-        values.append((dotted.strip(), _assign_place(found.root or ScalarNode(None, place), place)))
+        values.append((dotted.strip(), _set_location(parsed.root or ScalarNode(None, location), location)))
     raw = replace(raw, problems=tuple(problems))
     return apply_values(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
 
 
 def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
-    """Replace alternative spellings of keys. This comes after merging, when every section's config class is known."""
+    """Replace alternative key spellings, such as `normalize`, in a merged scenario with the standard ones."""
     if raw.tree is None:
         return raw
     tree = respell_tree(raw.tree, Scenario, input_folder(raw.tree, raw.folder))
@@ -294,24 +296,24 @@ def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
 
 
 def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
-    """Combine an object that replaces a section with the keys of that section that still apply to it."""
+    """When a Python object replaces a scenario section, keep the options that still apply, such as the partition."""
     known = get_config_keys(Scenario).get(key)
-    allowed = get_allowed_values(known.annotation) if known is not None else AllowedValues()
-    there = raw.tree.entries.get(key) if raw.tree is not None else None
+    allowed = get_allowed_values(known.annotation if known else None)
+    existing = raw.tree.entries.get(key) if raw.tree is not None else None
     if allowed.extension_point is None or not isinstance(node, ScalarNode) or not isinstance(node.value, PythonObject):
         return node
-    kept = allowed.extension_point.beside(node.value.target)
-    if there is None or not isinstance(there.node, MappingNode) or not kept:
+    retained_keys = allowed.extension_point.beside(node.value.target)
+    if existing is None or not isinstance(existing.node, MappingNode) or not retained_keys:
         return node
-    entries = {name: entry for name, entry in there.node.entries.items() if name in kept}
+    entries = {name: entry for name, entry in existing.node.entries.items() if name in retained_keys}
     return MappingNode({str(allowed.key): MappingEntry(node.place, node), **entries}, node.place)
 
 
-def _expected_type(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
-    """Return the type at a dotted key, and the extension point if the key is the tag that selects a plugin."""
-    tree, (above, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
-    over = get_allowed_values(_get_type_at(tree, raw.folder, above) if above else Scenario)
-    return _get_type_at(tree, raw.folder, dotted), over.extension_point if over.key == last else None
+def _get_expected_type(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
+    """Return the type annotation at a dotted key, and the plugin extension point if that key names a plugin."""
+    tree, (parent, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
+    parent_values = get_allowed_values(_get_type_at(tree, raw.folder, parent) if parent else Scenario)
+    return _get_type_at(tree, raw.folder, dotted), parent_values.extension_point if parent_values.key == last else None
 
 
 def _format_override(option: str | tuple[str, Any]) -> str:
@@ -326,23 +328,23 @@ def _format_override(option: str | tuple[str, Any]) -> str:
 
 
 MAX_OPTION = 80
-"""The maximum number of characters of an override that a message repeats."""
+"""The maximum number of characters of a `--set` override that an error message quotes."""
 
 
-def _assign_place(node: Node, place: SourceLocation) -> Node:
+def _set_location(node: Node, location: SourceLocation) -> Node:
     if isinstance(node, MappingNode):
         return MappingNode(
-            {k: MappingEntry(place, _assign_place(e.node, place)) for k, e in node.entries.items()}, place
+            {k: MappingEntry(location, _set_location(e.node, location)) for k, e in node.entries.items()}, location
         )
     if isinstance(node, ListNode):
-        return ListNode(tuple(_assign_place(item, place) for item in node.items), place)
-    return ScalarNode(node.value, place)
+        return ListNode(tuple(_set_location(item, location) for item in node.items), location)
+    return ScalarNode(node.value, location)
 
 
 def apply_values(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawScenario:
-    """Return the tree with (dotted key, value) overrides applied.
+    """Return a copy of a parsed scenario with (dotted key, value) overrides applied.
 
-    A mapping that includes its tag, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
+    A mapping that selects a config class, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
     """
     if raw.tree is None:
         return raw
@@ -350,15 +352,23 @@ def apply_values(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawSce
     merged: Node = raw.tree
     for part in group_by_depth(values):
         for dotted, node in part:
-            for place in [*find_tagged_keys(dotted, node, partial(_get_type_at, merged, report.folder))]:
-                merged = set_null(merged, place.split("."))
+            for key in [*find_tagged_keys(dotted, node, partial(_get_type_at, merged, report.folder))]:
+                merged = set_null(merged, key.split("."))
         merged = merge_trees(merged, build_tree(part, report), Scenario, report)
     assert isinstance(merged, MappingNode)
     return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems)))
 
 
 def plain_text(text: str) -> Any:
-    """Parse YAML text into dicts, lists and scalars. Errors in the text are ignored.
+    """Parse YAML text into dicts, lists and scalars, by the same rules as a scenario file.
+
+    Parameters
+    ----------
+    text : the YAML text. Errors in it are ignored.
+
+    Returns
+    -------
+    The value, or None if nothing could be parsed.
 
     Examples
     --------
@@ -370,11 +380,25 @@ def plain_text(text: str) -> Any:
 
 
 def as_plain(value: Any, key: str) -> Any:
-    """Convert a Python value to the strings, numbers, lists and mappings that a file would contain.
+    """Convert a Python value to the strings, numbers, lists and dicts that a scenario file would contain.
+
+    Parameters
+    ----------
+    value : the value, which may contain tuples, paths, NumPy values and config objects.
+    key : the scenario key to name in error messages.
+
+    Returns
+    -------
+    The converted value.
 
     Raises
     ------
-    ScenarioError : the value cannot be part of a scenario. The error names `key`.
+    ScenarioError : the value cannot be part of a scenario.
+
+    Examples
+    --------
+    >>> as_plain({"hidden": (32, 16)}, "model")
+    {'hidden': [32, 16]}
     """
     report = ValidationContext()
     node = _to_tree(value, (key,), report)
@@ -390,40 +414,47 @@ def _to_tree(
     annotation: Any = None,
     extension_point: ExtensionPoint | None = None,
 ) -> Node:
-    """Convert a Python value to a tree of type `annotation`. `extension_point` decides which objects are plugins."""
-    place = SourceLocation(NO_FILE)
+    """Convert a Python value to a tree like that of parsed YAML. `extension_point` recognizes plugin objects."""
+    location = SourceLocation(NO_FILE)
     if type(value) in PLAIN:
-        return ScalarNode(value, place)
-    allowed = get_allowed_values(annotation) if annotation is not None else AllowedValues()
+        return ScalarNode(value, location)
+    allowed = get_allowed_values(annotation)
     extension_point = extension_point or allowed.extension_point
     if isinstance(value, ObjectText):
-        return ScalarNode(PythonObject(value.target), place)
-    named = isinstance(value, Mapping) and allowed.key in value
-    if extension_point is not None and extension_point.takes is not None and not named and extension_point.takes(value):
-        return ScalarNode(PythonObject(value), place)
+        return ScalarNode(PythonObject(value.target), location)
+    has_tag = isinstance(value, Mapping) and allowed.key in value
+    if (
+        extension_point is not None
+        and extension_point.takes is not None
+        and not has_tag
+        and extension_point.takes(value)
+    ):
+        return ScalarNode(PythonObject(value), location)
     value = to_builtin_types(value)
     if isinstance(value, str | int | float | None):
-        return ScalarNode(value, place)
+        return ScalarNode(value, location)
     if len(path) > document.MAX_DEPTH:
-        report.add(place, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
+        report.add(location, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
     elif is_dataclass(value) and (type(value) in list_config_classes(Scenario) or isinstance(value, PluginConfig)):
         return _to_tree(options(value), path, report, annotation)
     elif isinstance(value, Mapping):
         entries: dict[str, MappingEntry] = {}
         for key, inner in value.items():
             if isinstance(key, str):
-                known = type(inner) not in PLAIN and _candidate_types(
-                    annotation, MappingNode(entries, place), key, report.folder
+                candidates = type(inner) not in PLAIN and _list_candidate_types(
+                    annotation, MappingNode(entries, location), key, report.folder
                 )
-                word = allowed.extension_point if key == allowed.key else None
-                kind = known[0] if known else None
-                entries[str(key)] = MappingEntry(place, _to_tree(inner, (*path, key), report, kind, word))
+                tag_extension_point = allowed.extension_point if key == allowed.key else None
+                kind = candidates[0] if candidates else None
+                entries[str(key)] = MappingEntry(
+                    location, _to_tree(inner, (*path, key), report, kind, tag_extension_point)
+                )
             else:
-                report.add(place, path, f"a key must be text, got {format_value(key)}")
-        return MappingNode(entries, place)
+                report.add(location, path, f"a key must be text, got {format_value(key)}")
+        return MappingNode(entries, location)
     elif isinstance(value, Sequence) and not isinstance(value, bytes | bytearray):
         items = (_to_tree(v, (*path, str(k)), report, allowed.item) for k, v in enumerate(value))
-        return ListNode(tuple(items), place)
+        return ListNode(tuple(items), location)
     else:
-        return ScalarNode(PythonObject(value), place)
-    return ScalarNode(UnreadableNode(), place)
+        return ScalarNode(PythonObject(value), location)
+    return ScalarNode(UnreadableNode(), location)

@@ -14,11 +14,11 @@ from fedsim.core import ClientData, LocalWork
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
-from fedsim.data import plugin as foreign_data
+from fedsim.data import plugin as data_plugin
 from fedsim.data.reading.validation import use_validation_set
 from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
-from fedsim.models import plugin as foreign_models
+from fedsim.models import plugin as model_plugin
 from fedsim.participation import AnyParticipation
 from fedsim.participation.buffered.config import AnyServer, BufferedServer, RoundServer
 from fedsim.participation.devices import Devices
@@ -46,14 +46,21 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
 OF_A_STUDY = frozenset({"compare", "sweep", "card", "figure"})
-"""The sections that describe a study of many runs. A single run ignores them."""
+"""The scenario sections that describe a set of runs (a study), such as a sweep. A single run ignores them."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Variant:
-    """An entry of `compare:` that changes keys of the scenario.
+    """An entry of `compare:` that overrides some keys of the scenario, under its own name.
 
-    `position` is its index in the list, and `says` holds the dotted keys that it sets.
+    For example: `compare: [fedavg, {name: small steps, client: {lr: 0.01}}]`.
+
+    Attributes
+    ----------
+    position : the entry's index in the list.
+    name : the entry's label in tables and plots.
+    says : the dotted keys that the entry overrides.
+    scenario : the complete scenario with the overrides applied.
     """
 
     position: int
@@ -64,7 +71,7 @@ class Variant:
 
 @dataclass(frozen=True, kw_only=True)
 class ScenarioOrigin:
-    """The input that a scenario was read from, with source locations and without defaults."""
+    """The parsed input that a scenario was read from, with line numbers and without default values."""
 
     file: str
     folder: str
@@ -75,7 +82,11 @@ class ScenarioOrigin:
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """The configuration of one simulation: data, model, client participation, strategy, engine and outputs."""
+    """The configuration of one simulation: data, model, client participation, strategy, engine and outputs.
+
+    Create one with `load` or `from_dict`, which validate it. A minimal scenario file is
+    `{name: demo, rounds: 5, data: {dataset: digits, clients: 4}, model: linear}`.
+    """
 
     name: Annotated[str, MinLen(1), MaxLen(200)]
     """The scenario's name. Folder names use a lowercase ASCII form of it."""
@@ -83,10 +94,10 @@ class Scenario:
     """The seed from which every random draw of the run is derived."""
     rounds: Annotated[int, Ge(1), Le(10**9)]
     """The number of training rounds."""
-    data: Annotated[Any, OneOf("dataset", data.catalogue, foreign_data.EXTENSION_POINT)]
+    data: Annotated[Any, OneOf("dataset", data.catalogue, data_plugin.EXTENSION_POINT)]
     """The dataset and its partition over the clients."""
-    model: Annotated[Any, OneOf("name", models.catalogue, foreign_models.EXTENSION_POINT)]
-    """The model to train."""
+    model: Annotated[Any, OneOf("name", models.catalogue, model_plugin.EXTENSION_POINT)]
+    """The model that the clients train."""
     client: LocalWork = field(default_factory=LocalWork)
     """Local training: what each participating client does in a round."""
     participation: AnyParticipation = field(default_factory=Full)
@@ -96,7 +107,8 @@ class Scenario:
     evaluate: Evaluate = field(default_factory=Evaluate)
     """When and on which data the global model is evaluated."""
     engine: Engine = field(default_factory=Auto)
-    """Where the clients run. On CPUs, only `nodes` affects the results."""
+    """Where the clients train: in one process, in worker processes, or on Ray or Flower. On CPUs, only `nodes` affects
+    the results."""
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     """Where metrics are written: the results database and experiment trackers."""
     checkpoint: Checkpoint | None = None
@@ -114,7 +126,8 @@ class Scenario:
     devices: Devices | None = None
     """The speed of the clients' devices, and how the server handles stragglers."""
     faults: Faults | None = None
-    """Fault injection. Set `on_client_error: drop` to continue without the affected clients."""
+    """Inject random client crashes, lost messages and NaN updates. Set `on_client_error: drop` to continue without the
+    affected clients."""
     task: LearningTask | None = None
     """The loss function and the evaluation metrics. The default depends on the type of the targets."""
     uplink: AnyCodec | None = None
@@ -136,11 +149,12 @@ class Scenario:
     `client.lr: {low: 0.001, high: 1, log: true}`. See [the guide](how-to/compare-and-tune.md).
     """
     card: Card | None = None
-    """The source, claims and quick form of a paper's experiment, for `fedsim reproduce`."""
+    """Describes a paper's experiment for `fedsim reproduce`: the source, the claims to test and a shorter version."""
     figure: Figure | None = None
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
     server: AnyServer = field(default_factory=RoundServer, metadata=LATER)
-    """How the server waits for clients: in synchronous `rounds`, or asynchronously with a buffer (`buffered`)."""
+    """How the server waits for clients: in synchronous rounds (`rounds`), or asynchronously with a buffer of updates
+    (`buffered`)."""
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: ScenarioOrigin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
@@ -152,14 +166,20 @@ class Scenario:
 
     @property
     def personalization(self) -> PersonalMethod | None:
-        """The personalization method: `personal`, or plain training if only the model declares private tensors."""
+        """The personalization method of the run, or None if all clients use the global model.
+
+        If the model declares private parameters and `personal` is not set, the clients keep those and train as usual.
+        """
         if self.personal is None and self.model.private_patterns:
             return PersonalMethod(method="private parameters")
         return self.personal
 
     @property
     def personal_epochs(self) -> int:
-        """The epochs of fine-tuning before a personal model is evaluated: the scenario's, or else the method's."""
+        """The number of fine-tuning epochs before a client's personal model is evaluated.
+
+        It is `evaluate.personal_epochs` if that is set, and otherwise the default of the personalization method.
+        """
         return self.evaluate.personal_epochs or (0 if self.personal is None else self.personal.fine_tune_epochs)
 
     @property
@@ -180,12 +200,12 @@ class Scenario:
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
-        found: ClientData
+        loaded: ClientData
         if isinstance(self.data, Table):
-            found = self.data.load(self.seed, self.folder, self.expected_targets)
+            loaded = self.data.load(self.seed, self.folder, self.expected_targets)
         else:
-            found = self.data.load(self.seed, self.folder)
-        return found if self.validation is None else use_validation_set(found, self.validation, self.seed)
+            loaded = self.data.load(self.seed, self.folder)
+        return loaded if self.validation is None else use_validation_set(loaded, self.validation, self.seed)
 
     @property
     def rescales(self) -> bool:
@@ -193,16 +213,19 @@ class Scenario:
         return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.constant_rate
 
     def nodes_for(self, num_clients: int) -> int:
-        """Return the number of nodes: `engine.nodes` if given, else min(4, N).
+        """Return the number of nodes (groups of clients): `engine.nodes` if given, else min(4, num_clients).
 
-        A stock strategy needs one node per client. It gets N nodes by default if only the data determines N.
+        Flower's built-in strategies need one node per client. That is their default if only the data sets the number.
         """
         if self.strategy.name == "stock" and self.num_clients is None:
             return self.engine.nodes or num_clients
         return self.engine.nodes or min(DEFAULT_NODES, num_clients)
 
     def hosts_for(self, num_clients: int) -> int | Literal["auto"]:
-        """Return the number of hosts: `engine.hosts` if given, else min(2, nodes). Other engines have one host."""
+        """Return the number of worker processes: `engine.hosts` if given, else min(2, nodes).
+
+        The result is 1 for engines other than `processes` and `ray`.
+        """
         if not isinstance(self.engine, Ray | Processes):
             return 1
         return self.engine.hosts or min(DEFAULT_HOSTS, self.nodes_for(num_clients))

@@ -16,6 +16,7 @@ from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.scenario.check import build_validator
 from fedsim.scenario.checks.searches import SearchOptions, SearchRange
 from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME
+from fedsim.scenario.messages import get_length_limits
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.types import (
     AllowedValues,
@@ -29,32 +30,48 @@ from fedsim.scenario.types import (
 Schema = dict[str, Any]
 Things = Sequence[type]
 REFERENCE = "reference"
-"""The title of the subschema that matches any plugin reference."""
+"""The title of the JSON subschema that matches any plugin reference."""
 SHORT = "short"
-"""The title of the subschemas for abbreviations: a bare name, or the default choice's options without its name."""
+"""The title of the JSON subschemas for shorthands: a name without options, or options without a name."""
 
 
 def json_schema(things: Things = ()) -> Schema:
-    """Return the JSON Schema of a scenario file, including the options of the plugin config classes in `things`.
+    """Return the JSON Schema of scenario files, which editors use for completion and error checking.
 
     The schema uses draft 7, which editors support best. A file with `extends:` may omit any key inside its sections, so
     only its section names are checked.
+
+    Parameters
+    ----------
+    things : the config classes of plugins whose options the schema should include.
+
+    Returns
+    -------
+    The schema as a dict.
+
+    Examples
+    --------
+    >>> json_schema()["else"]["required"]
+    ['name', 'rounds', 'data', 'model']
     """
     definitions: dict[str, Schema] = {}
-    whole = _build_object_schema(Scenario, definitions, None, things)
-    lines = next(one for one in whole["properties"]["compare"]["anyOf"] if "items" in one)
-    lines["items"] = {"anyOf": [lines["items"], _build_variant_schema(whole["properties"])]}
-    whole["properties"]["sweep"]["anyOf"].insert(1, _build_search_schema())
+    schema = _build_object_schema(Scenario, definitions, None, things)
+    compare_list = next(choice for choice in schema["properties"]["compare"]["anyOf"] if "items" in choice)
+    compare_list["items"] = {"anyOf": [compare_list["items"], _build_variant_schema(schema["properties"])]}
+    schema["properties"]["sweep"]["anyOf"].insert(1, _build_search_schema())
     text = "A base scenario file. Keys that this file does not set are taken from the base."
-    part = {key: _partial_section(key, value) for key, value in whole["properties"].items()}
+    partial_sections = {key: _build_partial_section_schema(key, value) for key, value in schema["properties"].items()}
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "fedsim scenario",
-        "description": whole.pop("description"),
+        "description": schema.pop("description"),
         "type": "object",
         "if": {"required": ["extends"]},
-        "then": {"additionalProperties": False, "properties": {"extends": _build_string_schema(text), **part}},
-        "else": whole,
+        "then": {
+            "additionalProperties": False,
+            "properties": {"extends": _build_string_schema(text), **partial_sections},
+        },
+        "else": schema,
         "definitions": dict(sorted(definitions.items())),
     }
 
@@ -62,7 +79,7 @@ def json_schema(things: Things = ()) -> Schema:
 def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
     own = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
-    shown = {key: _partial_section(key, value) for key, value in own.items()}
+    shown = {key: _build_partial_section_schema(key, value) for key, value in own.items()}
     strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).members or {}).values()
     options = sorted({name for cls in strategies for name in (*get_config_keys(cls), *_list_aliases(cls))})
     dotted = rf"^({'|'.join(own)})\."
@@ -78,21 +95,21 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
 
 
 def _build_search_schema() -> Schema:
-    """Return the schema of a search under `sweep:`: the search options, plus a range or list per dotted key."""
-    found = _build_object_schema(SearchOptions, {}) | {"title": "search"}
+    """Return the JSON Schema of a hyperparameter search: its options, and a range or list per dotted key."""
+    schema = _build_object_schema(SearchOptions, {}) | {"title": "search"}
     listed = {"type": "array", "minItems": 1}
-    return found | {
+    return schema | {
         "additionalProperties": {"anyOf": [_build_object_schema(SearchRange, {}) | {"title": "range"}, listed]}
     }
 
 
-def _partial_section(key: str, whole: Schema) -> Schema:
+def _build_partial_section_schema(key: str, schema: Schema) -> Schema:
     """Return the schema of a section that overrides another one and may therefore omit any key."""
     allowed = get_allowed_values(get_config_keys(Scenario)[key].annotation)
     if not allowed.structured:
-        return whole
-    words = [] if allowed.spelled is None else ["string"]
-    return _build_string_schema(whole["description"]) | {"type": ["object", "array", "null", *words]}
+        return schema
+    extra_types = [] if allowed.spelled is None else ["string"]
+    return _build_string_schema(schema["description"]) | {"type": ["object", "array", "null", *extra_types]}
 
 
 def _build_string_schema(description: str) -> Schema:
@@ -100,22 +117,36 @@ def _build_string_schema(description: str) -> Schema:
 
 
 def schema_text(things: Things = ()) -> str:
-    """Return the result of `json_schema` as JSON text, as it is stored in scenarios/schema.json."""
+    """Return the JSON Schema of scenario files as text, as it is stored in scenarios/schema.json.
+
+    Parameters
+    ----------
+    things : the config classes of plugins whose options the schema should include.
+
+    Returns
+    -------
+    Indented JSON that ends with a newline.
+
+    Examples
+    --------
+    >>> json.loads(schema_text())["title"]
+    'fedsim scenario'
+    """
     return json.dumps(json_schema(things), indent=1, ensure_ascii=False) + "\n"
 
 
 def _build_object_schema(
-    cls: type, definitions: dict[str, Schema], tag: str | None = None, things: Things = ()
+    cls: type, definitions: dict[str, Schema], tag: str | None = None, plugin_classes: Things = ()
 ) -> Schema:
     texts = read_field_docstrings(cls)
     properties: dict[str, Schema] = {}
     for name, key in get_config_keys(cls).items():
-        found = (
+        schema = (
             {"const": key.default}
             if name == tag
-            else _build_key_schema(get_allowed_values(key.annotation), definitions, things)
+            else _build_key_schema(get_allowed_values(key.annotation), definitions, plugin_classes)
         )
-        properties[name] = _annotate_schema(found, texts.get(name), key, required=key.required or name == tag)
+        properties[name] = _annotate_schema(schema, texts.get(name), key, required=key.required or name == tag)
     required = [name for name, key in get_config_keys(cls).items() if key.required or name == tag]
     # As patterns, alternative spellings are accepted without being offered twice in completion.
     aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _list_aliases(cls)}
@@ -134,35 +165,35 @@ def _list_aliases(cls: type) -> list[str]:
     return [alias for alias in ALIASES if field_name(alias, get_config_keys(cls)) != alias]
 
 
-def _annotate_schema(found: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
-    """Add the description and the default. Draft 7 ignores keys next to a $ref, so a $ref is wrapped in allOf."""
+def _annotate_schema(schema: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
+    """Add a key's description and default to its JSON Schema. A $ref is wrapped in allOf, as draft 7 requires."""
     extra: Schema = {"description": text} if text else {}
     if not required:
         default = plain_value(key.factory() if key.factory else key.default)
         extra |= {"default": default} if default is not None else {}
     if not extra:
-        return found
-    return {"allOf": [found], **extra} if "$ref" in found else {**found, **extra}
+        return schema
+    return {"allOf": [schema], **extra} if "$ref" in schema else {**schema, **extra}
 
 
-def _build_key_schema(allowed: AllowedValues, definitions: dict[str, Schema], things: Things = ()) -> Schema:
+def _build_key_schema(allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: Things = ()) -> Schema:
     choices: list[Schema] = []
     if allowed.members is not None:
-        known = [*allowed.members.values(), *_select_plugin_configs(allowed, things)]
-        members = [_build_reference(cls, definitions, allowed.key, things) for cls in known]
+        known = [*allowed.members.values(), *_select_plugin_configs(allowed, plugin_classes)]
+        members = [_build_reference(cls, definitions, allowed.key, plugin_classes) for cls in known]
         if allowed.extension_point is not None and allowed.key is not None:
-            members.append(_build_plugin_schema(allowed.key, allowed.extension_point, [*allowed.members], things))
+            members.append(_build_plugin_schema(allowed.key, allowed.extension_point, plugin_classes))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
         if allowed.spelled is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
             choices.append({"title": SHORT, "type": "string", "examples": list(allowed.members)})
         if allowed.otherwise is not None:
-            choices.append(_build_default_choice_schema(allowed, definitions, things))
+            choices.append(_build_default_choice_schema(allowed, definitions, plugin_classes))
     if allowed.item is not None:
         items: Schema = {
             "type": "array",
-            "items": _build_key_schema(get_allowed_values(allowed.item), definitions, things),
+            "items": _build_key_schema(get_allowed_values(allowed.item), definitions, plugin_classes),
         }
-        shortest = max((mark.min_length for mark in allowed.marks if hasattr(mark, "min_length")), default=0)
+        shortest = get_length_limits(allowed.marks)[0]
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf is not None:
         leaf = json.loads(_dump_leaf_schema(build_validator(allowed.leaf)))
@@ -172,45 +203,53 @@ def _build_key_schema(allowed: AllowedValues, definitions: dict[str, Schema], th
 
 @lru_cache(maxsize=1024)
 def _dump_leaf_schema(validator: TypeAdapter[Any]) -> str:
-    """Return the schema of a leaf type. It is cached as JSON text, so that each caller parses its own copy."""
+    """Return the JSON Schema of a plain value type. It is cached as text, so that each caller gets its own copy."""
     return json.dumps(validator.json_schema())
 
 
-def _build_default_choice_schema(allowed: AllowedValues, definitions: dict[str, Schema], things: Things) -> Schema:
-    """Return the schema for the default choice's options, which may be given without its tag."""
-    assert allowed.members is not None, "a default is one of several"
-    found = _build_object_schema(allowed.members[str(allowed.otherwise)], definitions, allowed.key, things) | {
+def _build_default_choice_schema(
+    allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: Things
+) -> Schema:
+    """Return the JSON Schema for a section that omits its `kind` or `name`, and so uses the default config class."""
+    assert allowed.members is not None, "only a key with several config classes has a default class"
+    schema = _build_object_schema(allowed.members[str(allowed.otherwise)], definitions, allowed.key, plugin_classes) | {
         "title": SHORT
     }
-    found["properties"].pop(allowed.key)
-    others = [name for name in found.pop("required") if name != allowed.key]
-    return found | ({"required": others} if others else {})
+    schema["properties"].pop(allowed.key)
+    others = [name for name in schema.pop("required") if name != allowed.key]
+    return schema | ({"required": others} if others else {})
 
 
-def _select_plugin_configs(allowed: AllowedValues, things: Things) -> list[type]:
-    """Return the plugin config classes that belong to this key's extension point."""
+def _select_plugin_configs(allowed: AllowedValues, plugin_classes: Things) -> list[type]:
+    """Return the plugin config classes that can be used for a given scenario key."""
     return [
         cls
-        for cls in things
+        for cls in plugin_classes
         if allowed.extension_point is not None and vars(cls)["extension_point"].group == allowed.extension_point.group
     ]
 
 
-def _build_plugin_schema(key: str, extension_point: ExtensionPoint, words: list[str], things: Things) -> Schema:
+def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_classes: Things) -> Schema:
     """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
-    word: Schema = {"type": "string", "pattern": ":"}
-    shown = [
+    reference: Schema = {"type": "string", "pattern": ":"}
+    listed = [
         get_config_keys(cls)[key].default
-        for cls in things
+        for cls in plugin_classes
         if vars(cls)["extension_point"].group == extension_point.group
     ]
-    if shown:
-        word["not"] = {"enum": shown}
+    if listed:
+        reference["not"] = {"enum": listed}
     text = f"A plugin ({extension_point.what}): ./file.py:Name or package.module:Name."
-    return {"title": REFERENCE, "description": text, "type": "object", "required": [key], "properties": {key: word}}
+    return {
+        "title": REFERENCE,
+        "description": text,
+        "type": "object",
+        "required": [key],
+        "properties": {key: reference},
+    }
 
 
-def _build_reference(cls: type, definitions: dict[str, Schema], tag: str | None, things: Things = ()) -> Schema:
+def _build_reference(cls: type, definitions: dict[str, Schema], tag: str | None, plugin_classes: Things = ()) -> Schema:
     name = f"{cls.__module__}.{cls.__qualname__}"
     if issubclass(cls, PluginConfig):
         # A slash would be a separator in a JSON pointer.
@@ -219,6 +258,6 @@ def _build_reference(cls: type, definitions: dict[str, Schema], tag: str | None,
         definitions[name] = {}  # Ends the recursion: participation groups can contain groups.
         definitions[name] = {
             "title": get_config_keys(cls)[tag].default if tag else cls.__name__,
-            **_build_object_schema(cls, definitions, tag, things),
+            **_build_object_schema(cls, definitions, tag, plugin_classes),
         }
     return {"$ref": f"#/definitions/{name}"}

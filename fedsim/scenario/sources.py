@@ -14,7 +14,19 @@ from fedsim.scenario.tree import SourceLocation, find_nearest_node, find_node
 
 @dataclass(frozen=True)
 class Sourced:
-    """A value, its source (file, base, --set, sweep or default), and its location unless it is a default."""
+    """A scenario value together with where it was set.
+
+    Attributes
+    ----------
+    value : the value, as a number, string, list or dict.
+    source : "file", "base", "--set", "sweep" or "default".
+    place : the file, line and column, or None for a default.
+
+    Examples
+    --------
+    >>> Sourced(0.1, "default").source
+    'default'
+    """
 
     value: Any
     source: str
@@ -22,23 +34,33 @@ class Sourced:
 
 
 def sources(scenario: Scenario) -> dict[str, Sourced]:
-    """Return every value of the resolved scenario by its dotted key, with its source.
+    """Return every value of a scenario together with where it was set, such as the file or a `--set` option.
 
+    Parameters
+    ----------
+    scenario : the scenario to inspect.
+
+    Returns
+    -------
+    The values and their sources, by dotted key. Defaults are included.
+
+    Examples
+    --------
     >>> from fedsim.scenario import from_dict
-    >>> found = sources(from_dict({"name": "x", "rounds": 1, "data": {"dataset": "quadratic", "centers": [[0.0]]},
+    >>> values = sources(from_dict({"name": "x", "rounds": 1, "data": {"dataset": "quadratic", "centers": [[0.0]]},
     ...                            "model": {"name": "point", "init": [1.0]}}, ["rounds=2"]))
-    >>> [(found[key].value, found[key].source) for key in ("name", "rounds", "client.lr")]
+    >>> [(values[key].value, values[key].source) for key in ("name", "rounds", "client.lr")]
     [('x', 'file'), (2, '--set'), (0.1, 'default')]
     """
-    found = {}
+    values = {}
     for path, value in _iterate_leaves(to_mapping(scenario)):
         node = find_node(scenario.origin.tree, path) if scenario.origin is not None else None
-        found[".".join(path)] = Sourced(value, node.place.source, node.place) if node else Sourced(value, "default")
-    return found
+        values[".".join(path)] = Sourced(value, node.place.source, node.place) if node else Sourced(value, "default")
+    return values
 
 
 def _iterate_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield (path, value) for each leaf. A list is one leaf unless it contains mappings."""
+    """Yield (key path, value) for each innermost value. A list counts as one value unless it contains mappings."""
     if isinstance(value, Mapping) and (value or not path):
         for key, inner in value.items():
             yield from _iterate_leaves(inner, (*path, key))
@@ -60,6 +82,14 @@ def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
     Returns
     -------
     A new error, or the same one if it already has locations or the scenario has no recorded source.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> print(placed(scenario, ScenarioError("rounds: is too small")))
+    <dict>:1:1: rounds: is too small
     """
     if error.problems or scenario.origin is None:
         return error
@@ -68,11 +98,15 @@ def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
     problems = []
     for line in str(error).splitlines():
         key, colon, message = line.partition(": ")
-        known = bool(colon) and key.split(".")[0] in sections and " " not in key
-        place = find_nearest_node(origin.tree, key.split(".")).place if known else origin.tree.place
+        has_key = bool(colon) and key.split(".")[0] in sections and " " not in key
+        location = find_nearest_node(origin.tree, key.split(".")).place if has_key else origin.tree.place
         problems.append(
             Problem(
-                place.file or origin.file, place.line, place.column, key if known else "", message if known else line
+                location.file or origin.file,
+                location.line,
+                location.column,
+                key if has_key else "",
+                message if has_key else line,
             )
         )
     return ScenarioError(problems)

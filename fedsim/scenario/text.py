@@ -16,6 +16,14 @@ from fedsim.scenario.yaml_reader import resolve
 def to_mapping(scenario: Scenario) -> dict[str, Any]:
     """Return the scenario as dicts, lists and scalars, including defaults. This is the inverse of `from_dict`.
 
+    Parameters
+    ----------
+    scenario : the scenario to convert.
+
+    Returns
+    -------
+    A new dict with one entry per section.
+
     Examples
     --------
     >>> from fedsim.scenario import from_dict
@@ -30,8 +38,8 @@ def to_mapping(scenario: Scenario) -> dict[str, Any]:
 
 
 # libyaml writes the same text several times faster, but PyYAML can be built without it.
-class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]  # a base found at run time
-    """A dumper whose output means the same in YAML 1.1 and YAML 1.2."""
+class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]  # The base is dynamic.
+    """A YAML writer whose output means the same in YAML 1.1 and YAML 1.2."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
@@ -60,7 +68,16 @@ _Dumper.add_multi_representer(str, _represent_string)
 
 
 def dump(scenario: Scenario) -> str:
-    """Return YAML text that loads to an equal scenario from any folder. Values implied by a preset are omitted.
+    """Convert a scenario to YAML text that loads to an equal scenario from any folder.
+
+    Parameters
+    ----------
+    scenario : the scenario to convert.
+
+    Returns
+    -------
+    The YAML text. It includes default values, but omits null sections and values that a preset implies.
+
 
     Examples
     --------
@@ -77,9 +94,19 @@ def dump(scenario: Scenario) -> str:
 def slug(name: str) -> str:
     """Return a lowercase ASCII form of a name that is safe as a folder name.
 
+    Parameters
+    ----------
+    name : any text, such as the name of a scenario.
+
+    Returns
+    -------
+    At most 60 letters, digits, dots, underscores and hyphens, or "scenario" if none remain.
+
+    Examples
+    --------
     >>> slug("FedStale, β = 0.5 / digits!")
     'fedstale-0.5-digits'
     """
     ascii_text = unicodedata.normalize("NFKD", name).encode("ascii", "ignore").decode().lower()
-    words = re.sub(r"[^a-z0-9._]+", "-", ascii_text).strip("-._")
-    return words[:60].rstrip("-._") or "scenario"
+    cleaned = re.sub(r"[^a-z0-9._]+", "-", ascii_text).strip("-._")
+    return cleaned[:60].rstrip("-._") or "scenario"

@@ -1,4 +1,4 @@
-"""A scenario as a tree in which every value has its source location."""
+"""The tree of a parsed scenario, in which every value records its file, line and column."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Source = Literal["file", "base", "--set", "sweep", "default"]
 
 @dataclass(frozen=True, slots=True)
 class SourceLocation:
-    """A source location: the file, the line and column (counted from 1), and the kind of input."""
+    """Where a scenario value was written: the file, the line and column (counted from 1), and the kind of input."""
 
     file: str
     line: int = 1
@@ -30,14 +30,14 @@ class SourceLocation:
 
 
 class UnreadableNode(str):
-    """A placeholder for an unreadable value. It was already reported, so validation skips it."""
+    """A placeholder for a YAML value that could not be parsed. Validation skips it, because it is already reported."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ScalarNode:
-    """A string, number, boolean or null, or an object that was passed from Python."""
+    """A parsed string, number, boolean, null or Python object, with its location in the scenario file."""
 
     value: str | int | float | bool | PythonObject | None
     place: SourceLocation
@@ -45,7 +45,7 @@ class ScalarNode:
 
 @dataclass(frozen=True, slots=True)
 class ListNode:
-    """A list."""
+    """A parsed YAML list, with its location in the scenario file."""
 
     items: tuple[Node, ...]
     place: SourceLocation
@@ -53,7 +53,7 @@ class ListNode:
 
 @dataclass(frozen=True, slots=True)
 class MappingEntry:
-    """A value in a mapping, with the location of its key."""
+    """One value of a parsed YAML mapping, with the location of its key in the scenario file."""
 
     key: SourceLocation
     node: Node
@@ -61,7 +61,7 @@ class MappingEntry:
 
 @dataclass(frozen=True, slots=True)
 class MappingNode:
-    """A mapping with string keys."""
+    """A parsed YAML mapping with string keys, with its location in the scenario file."""
 
     entries: Mapping[str, MappingEntry]
     place: SourceLocation
@@ -71,7 +71,7 @@ Node = ScalarNode | ListNode | MappingNode
 
 
 def to_plain_value(node: Node) -> Any:
-    """Return the value as dicts, lists and scalars, without locations."""
+    """Convert a parsed YAML node to dicts, lists and scalars, without source locations."""
     if isinstance(node, ScalarNode):
         return node.value
     if isinstance(node, ListNode):
@@ -80,7 +80,7 @@ def to_plain_value(node: Node) -> Any:
 
 
 def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
-    """Return the node at `path`, or its closest ancestor that exists.
+    """Return the parsed YAML node at a key path, or its closest ancestor if the path does not exist.
 
     >>> tree = MappingNode(
     ...     {"a": MappingEntry(SourceLocation("f", 1, 1), ScalarNode(3, SourceLocation("f", 1, 4)))},
@@ -100,18 +100,21 @@ def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
 
 
 def is_broken(node: Node) -> bool:
-    """Return whether a value was reported as unreadable."""
+    """Return whether a node is a placeholder for a YAML value that could not be parsed."""
     return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableNode)
 
 
 def find_node(node: Node, path: Sequence[str]) -> Node | None:
-    """Return the node at `path`, or None if it does not exist."""
-    found = find_nearest_node(node, path)
-    return found if not path or found is not find_nearest_node(node, path[:-1]) else None
+    """Return the parsed YAML node at a key path, or None if it does not exist."""
+    nearest = find_nearest_node(node, path)
+    return nearest if not path or nearest is not find_nearest_node(node, path[:-1]) else None
 
 
 def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
-    """Expand a bare name or a Python object into the mapping that it abbreviates. Other nodes are unchanged."""
+    """Expand a shorthand into a mapping: `fedavg` becomes `{name: fedavg}`, and an object becomes its options.
+
+    Other nodes are returned unchanged.
+    """
     if not isinstance(node, ScalarNode) or is_broken(node):
         return node
     if isinstance(node.value, PythonObject):
@@ -120,16 +123,16 @@ def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
         target = node.value.target
         if type(target) not in (allowed.members or {}).values():
             return node
-        held = {name: _as_written(value) for name, value in options(target).items()}
-        return as_node(held, node.place)  # A plugin's options can be dataclasses that the plugin defines.
-    meant = allowed.expand_bare_name(node.value) if isinstance(node.value, str) else None
-    return node if meant is None else as_node(meant, node.place)
+        field_values = {name: _to_builtin_recursively(value) for name, value in options(target).items()}
+        return as_node(field_values, node.place)  # A plugin's options can be dataclasses that the plugin defines.
+    expanded = allowed.expand_bare_name(node.value) if isinstance(node.value, str) else None
+    return node if expanded is None else as_node(expanded, node.place)
 
 
 def respell_keys(
     node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
 ) -> MappingNode:
-    """Replace the alternative spellings among a mapping's own keys with the field names of its config class.
+    """Replace alternative key spellings in one mapping, such as `normalize`, with its config class's field names.
 
     `tags` supplies the tag that selects the class if the mapping lacks it. A key that is given in both spellings is
     left unchanged, so that validation reports it.
@@ -145,7 +148,7 @@ def respell_keys(
 
 
 def respell_tree(node: Node, annotation: Any, folder: str) -> Node:
-    """Apply `respell_keys` to every config in a tree."""
+    """Replace alternative key spellings, such as `normalize`, with the field names throughout a parsed scenario."""
     if not _has_alias(node):
         return node
     allowed = get_allowed_values(annotation)
@@ -174,10 +177,10 @@ def _collect_scalars(node: MappingNode) -> dict[str, Any]:
 
 
 def expand_all_shorthands(tree: MappingNode, annotation: Any, folder: str) -> MappingNode:
-    """Return the tree with every bare name expanded into its mapping, so that every option has a location."""
-    found = _expand_recursively(tree, annotation, folder)
-    assert isinstance(found, MappingNode), "a mapping stays a mapping"
-    return found
+    """Expand all shorthands such as `strategy: fedavg` in a parsed scenario into mappings."""
+    expanded = _expand_recursively(tree, annotation, folder)
+    assert isinstance(expanded, MappingNode), "a mapping stays a mapping"
+    return expanded
 
 
 def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
@@ -190,38 +193,44 @@ def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
         return node
     cls = allowed.choose_class(_collect_scalars(node), folder)
     known = get_config_keys(cls) if cls is not None else {}
-    inside = dict(node.entries)
+    entries = dict(node.entries)
     for name, entry in node.entries.items():
-        below = get_allowed_values(known[name].annotation) if name in known else None
+        child_values = get_allowed_values(known[name].annotation) if name in known else None
         # Other keys hold leaves, which need no expansion.
-        if below is not None and (below.members is not None or below.item is not None):
-            inside[name] = MappingEntry(entry.key, _expand_recursively(entry.node, known[name].annotation, folder))
-    return MappingNode(inside, node.place)
+        if child_values is not None and (child_values.members is not None or child_values.item is not None):
+            entries[name] = MappingEntry(entry.key, _expand_recursively(entry.node, known[name].annotation, folder))
+    return MappingNode(entries, node.place)
 
 
-def expand_object(given: PythonObject, place: SourceLocation, key: str) -> MappingNode:
-    """Return the mapping for a Python object: the object under `key`, plus its fields if it is a dataclass."""
-    target = given.target
+def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
+    """Convert a plugin object to a mapping that holds it under `key`, followed by its fields if it is a dataclass."""
+    target = plugin.target
     entries = {}
     if is_dataclass(target) and not isinstance(target, type):
-        held = {f.name: _as_written(getattr(target, f.name)) for f in fields(target) if f.init and f.name != key}
-        inside = {name: ScalarNode(PythonObject(held[name]), place) for name in _find_plugin_fields(type(target), held)}
-        if all(name in inside or is_plain(value) for name, value in held.items()):
-            given = PythonObject(type(target))
+        field_values = {
+            f.name: _to_builtin_recursively(getattr(target, f.name)) for f in fields(target) if f.init and f.name != key
+        }
+        nested_plugins = {
+            name: ScalarNode(PythonObject(field_values[name]), location)
+            for name in _find_plugin_fields(type(target), field_values)
+        }
+        if all(name in nested_plugins or is_plain(value) for name, value in field_values.items()):
+            plugin = PythonObject(type(target))
             entries = {
-                name: MappingEntry(place, inside.get(name) or as_node(value, place)) for name, value in held.items()
+                name: MappingEntry(location, nested_plugins.get(name) or as_node(value, location))
+                for name, value in field_values.items()
             }
-    return MappingNode({key: MappingEntry(place, ScalarNode(given, place)), **entries}, place)
+    return MappingNode({key: MappingEntry(location, ScalarNode(plugin, location)), **entries}, location)
 
 
-def _find_plugin_fields(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the fields of a user's class that hold plugins themselves. Those are expanded separately."""
+def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the names of the fields of a user's config class that hold other plugins."""
     try:
-        places = {name: get_allowed_values(key.annotation) for name, key in get_config_keys(cls).items()}
+        allowed_by_field = {name: get_allowed_values(key.annotation) for name, key in get_config_keys(cls).items()}
     except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.
         return
-    for name, value in held.items():
-        allowed = places[name]
+    for name, value in field_values.items():
+        allowed = allowed_by_field[name]
         if (
             allowed.extension_point is None
             or isinstance(value, PluginConfig)
@@ -232,23 +241,25 @@ def _find_plugin_fields(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
             yield name
 
 
-def as_node(value: Any, place: SourceLocation) -> Node:
-    """Convert a plain value to a tree in which all nodes have the same location."""
+def as_node(value: Any, location: SourceLocation) -> Node:
+    """Convert a Python value to a tree like that of parsed YAML, with the same source location for all nodes."""
     if is_dataclass(value) and not isinstance(value, type):
         value = options(value)
     if isinstance(value, Mapping):
-        return MappingNode({name: MappingEntry(place, as_node(inner, place)) for name, inner in value.items()}, place)
+        return MappingNode(
+            {name: MappingEntry(location, as_node(inner, location)) for name, inner in value.items()}, location
+        )
     if isinstance(value, list | tuple):
-        return ListNode(tuple(as_node(inner, place) for inner in value), place)
-    return ScalarNode(value, place)
+        return ListNode(tuple(as_node(inner, location) for inner in value), location)
+    return ScalarNode(value, location)
 
 
-def _as_written(value: Any) -> Any:
-    """Apply `to_builtin_types` recursively to a value, including its lists and mappings."""
+def _to_builtin_recursively(value: Any) -> Any:
+    """Convert NumPy values, paths and enums to built-in types, including those inside lists and mappings."""
     value = to_builtin_types(value)
     if isinstance(value, Mapping):
-        return {name: _as_written(inner) for name, inner in value.items()}
-    return [*map(_as_written, value)] if isinstance(value, list | tuple) else value
+        return {name: _to_builtin_recursively(inner) for name, inner in value.items()}
+    return [*map(_to_builtin_recursively, value)] if isinstance(value, list | tuple) else value
 
 
 def to_builtin_types(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Derive what a key may contain from the type annotation of its config field.
+"""Derive the values that a scenario key accepts from the type annotation of its config field.
 
 A type such as `float | list[float] | Annotated[A | B, Tagged("law")]` allows a mapping (A or B, selected by the tag key
 `law`) or a leaf (a number or a list of numbers). pydantic validates the leaves. fedsim walks the mappings itself, so
@@ -28,7 +28,10 @@ from fedsim.plugins.extension_point import ExtensionPoint
 
 @dataclass(frozen=True)
 class AllowedValues:
-    """The values that a key allows. A union type sets several of these attributes.
+    """The kinds of values that a scenario key accepts: config mappings, lists of them, plain values or plugins.
+
+    A tag is the value of a key such as `kind` or `name`, which selects one of several config classes.
+
 
     Attributes
     ----------
@@ -37,7 +40,7 @@ class AllowedValues:
     leaf : the type of all other allowed values, or None.
     marks : the constraints on the length of a list of mappings.
     extension_point : the extension point, if the key accepts plugins.
-    spelled : a function that expands a bare name into its mapping.
+    spelled : a function that expands a shorthand such as `fedavg` into its mapping.
     otherwise : the tag to assume if a mapping has none. It is the tag of the key's default.
     structured : whether the key allows a config mapping or a list of them.
     """
@@ -57,7 +60,10 @@ class AllowedValues:
         object.__setattr__(self, "structured", self.members is not None or self.item is not None)
 
     def choose_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
-        """Return the class that a mapping's tag selects, or None. Plugin paths are resolved against `folder`."""
+        """Return the config class that a mapping selects by its `kind` or `name`, or None if there is none.
+
+        Plugin paths are resolved against `folder`.
+        """
         if self.members is None:
             return None
         if self.key is None:
@@ -75,21 +81,24 @@ class AllowedValues:
         except InvalidPluginError:  # Validation reports this error.
             return None
 
-    def expand_bare_name(self, word: Any) -> Mapping[str, Any] | None:
-        """Return the mapping for a bare name, or None. If the key also takes leaves, the name must be known."""
-        if self.spelled is None or not isinstance(word, str):
+    def is_plugin_name(self, name: Any) -> bool:
+        """Return whether this scenario key accepts plugins and `name` refers to one."""
+        return self.extension_point is not None and self.extension_point.is_plugin_name(name)
+
+    def expand_bare_name(self, name: Any) -> Mapping[str, Any] | None:
+        """Expand a shorthand such as `fedavg` into its mapping, or return None if the value is not a shorthand.
+
+        If the key also accepts plain values, only the name of a config class or a plugin is a shorthand.
+        """
+        if self.spelled is None or not isinstance(name, str):
             return None
-        known = self.leaf in (None, NoneType) or word in (self.members or {})
-        return (
-            self.spelled(word)
-            if known or (self.extension_point is not None and self.extension_point.is_plugin_name(word))
-            else None
-        )
+        known = self.leaf in (None, NoneType) or name in (self.members or {})
+        return self.spelled(name) if known or self.is_plugin_name(name) else None
 
 
 @dataclass(frozen=True)
 class DefaultTag:
-    """An annotation with the tag to assume for a mapping that has none."""
+    """A type annotation marker that names the config class to use if a section omits its `kind` or `name`."""
 
     tag: str
 
@@ -109,27 +118,27 @@ class ConfigKey:
 
 @cache_per_class
 def get_config_keys(cls: type) -> dict[str, ConfigKey]:
-    """Return the keys of a config class, in order."""
+    """Return the type and default of each key of a config class, in the order of their definition."""
     hints = get_type_hints(cls, include_extras=True)
-    found = {}
+    keys = {}
     for f in fields(cls):
         if f.init and not f.metadata.get("internal"):
             factory = None if f.default_factory is MISSING else f.default_factory
-            found[f.name] = ConfigKey(
+            keys[f.name] = ConfigKey(
                 _mark_default_member(hints[f.name], factory() if factory else f.default), f.default, factory
             )
-    return found
+    return keys
 
 
 def _mark_default_member(annotation: Any, default: Any) -> Any:
-    """Return a key's type, annotated with `DefaultTag` if its default is a member of a tagged union."""
+    """Record in a key's type annotation which config class is its default, if the key allows several."""
     tag = getattr(default, get_allowed_values(annotation).key or "", None) if is_dataclass(default) else None
     return Annotated[annotation, DefaultTag(tag)] if isinstance(tag, str) else annotation
 
 
 @lru_cache(maxsize=1024)
 def get_allowed_values(annotation: Any) -> AllowedValues:
-    """Return the `AllowedValues` of a type annotation.
+    """Analyze a type annotation and return the kinds of values that a scenario key of this type accepts.
 
     >>> from fedsim.optimizers.server import ServerOptimizer
     >>> sorted(get_allowed_values(ServerOptimizer | None).members), get_allowed_values(ServerOptimizer | None).leaf
@@ -139,23 +148,23 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
     if origin is Annotated:
         inner, *marks = get_args(annotation)
         tagged = next((mark for mark in marks if isinstance(mark, Tagged)), None)
-        otherwise = next((mark.tag for mark in marks if isinstance(mark, DefaultTag)), None)
+        default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultTag)), None)
         if tagged is not None:
-            place = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
-            spelled = place.spelled or partial(_expand_name_to_mapping, tagged.key)
+            one_of = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
+            expander = one_of.spelled or partial(_expand_name_to_mapping, tagged.key)
             return AllowedValues(
                 tagged.key,
                 tagged.members(inner),
-                extension_point=_extension_point(place),
-                spelled=spelled,
-                otherwise=otherwise,
+                extension_point=_get_extension_point(one_of),
+                spelled=expander,
+                otherwise=default_tag,
             )
-        found = get_allowed_values(inner)
-        if not found.structured:
+        allowed = get_allowed_values(inner)
+        if not allowed.structured:
             return AllowedValues(leaf=annotation)
-        return replace(found, marks=(*found.marks, *marks), otherwise=otherwise)
+        return replace(allowed, marks=(*allowed.marks, *marks), otherwise=default_tag)
     if origin in (Union, UnionType):
-        return reduce(_merge_shapes, (get_allowed_values(arm) for arm in get_args(annotation)))
+        return reduce(_merge_allowed_values, (get_allowed_values(arm) for arm in get_args(annotation)))
     if origin in (list, tuple):
         parts = get_args(annotation)
         if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and get_allowed_values(parts[0]).structured:
@@ -166,11 +175,11 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
     return AllowedValues(leaf=annotation)
 
 
-def _expand_name_to_mapping(key: str, word: str) -> Mapping[str, Any]:
-    return {key: word}
+def _expand_name_to_mapping(key: str, name: str) -> Mapping[str, Any]:
+    return {key: name}
 
 
-def _merge_shapes(a: AllowedValues, b: AllowedValues) -> AllowedValues:
+def _merge_allowed_values(a: AllowedValues, b: AllowedValues) -> AllowedValues:
     assert not (a.members and b.members), "a union of mappings needs one Tagged marker around it"
     leaves = [part.leaf for part in (a, b) if part.leaf is not None]
     return AllowedValues(
@@ -186,28 +195,28 @@ def _merge_shapes(a: AllowedValues, b: AllowedValues) -> AllowedValues:
 
 
 def get_value_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
-    """Return the type of the value under a mapping's key, or None if it is unknown."""
-    cls = get_allowed_values(annotation).choose_class(mapping, folder) if annotation is not None else None
+    """Return the type annotation of one key in a config mapping, or None if it is unknown."""
+    cls = get_allowed_values(annotation).choose_class(mapping, folder)
     key = get_config_keys(cls).get(name) if cls is not None else None
     return key.annotation if key else None
 
 
 @lru_cache(maxsize=8)
 def map_keys_to_paths(root: type) -> dict[str, str]:
-    """Map each key inside the sections of a config to the first dotted key at which it can appear.
+    """Map each option name in a config to its full dotted key, for hints about keys in the wrong section.
 
     >>> from fedsim.scenario import Scenario
     >>> map_keys_to_paths(Scenario)["lr"], map_keys_to_paths(Scenario)["cutoff"]
     ('client.lr', 'strategy.cutoff')
     """
-    found: dict[str, str] = {}
-    places = {section: get_allowed_values(key.annotation) for section, key in get_config_keys(root).items()}
+    paths: dict[str, str] = {}
+    sections = {section: get_allowed_values(key.annotation) for section, key in get_config_keys(root).items()}
     # Untagged sections come first, because their keys exist whatever else is selected.
-    for section, allowed in sorted(places.items(), key=lambda item: item[1].key is not None):
+    for section, allowed in sorted(sections.items(), key=lambda item: item[1].key is not None):
         for cls in (allowed.members or {}).values():
             for name in get_config_keys(cls):
-                found.setdefault(name, f"{section}.{name}")
-    return found
+                paths.setdefault(name, f"{section}.{name}")
+    return paths
 
 
 @lru_cache(maxsize=8)
@@ -219,16 +228,16 @@ def list_config_classes(root: type) -> frozenset[type]:
     >>> FedAvg in list_config_classes(Scenario), int in list_config_classes(Scenario)
     (True, False)
     """
-    found: set[type] = set()
-    waiting = [root]
-    while waiting:
-        cls = waiting.pop()
-        if cls not in found:
-            found.add(cls)
-            waiting += [
+    classes: set[type] = set()
+    pending = [root]
+    while pending:
+        cls = pending.pop()
+        if cls not in classes:
+            classes.add(cls)
+            pending += [
                 member for key in get_config_keys(cls).values() for member in _list_member_classes(key.annotation)
             ]
-    return frozenset(found)
+    return frozenset(classes)
 
 
 def _list_member_classes(annotation: Any) -> list[type]:
@@ -243,12 +252,12 @@ def get_summary_line(cls: type) -> str:
     """Return the first line of a class's docstring.
 
     >>> get_summary_line(DefaultTag)
-    'An annotation with the tag to assume for a mapping that has none.'
+    'A type annotation marker that names the config class to use if a section omits its `kind` or `name`.'
     """
     return (inspect.getdoc(cls) or "").split("\n", 1)[0]
 
 
-_TEXTS = WeakKeyDictionary[type, dict[str, str]]()
+_FIELD_DOCSTRINGS = WeakKeyDictionary[type, dict[str, str]]()
 """A cache of the field docstrings parsed from each class's source."""
 
 
@@ -262,9 +271,9 @@ def read_field_docstrings(cls: type) -> dict[str, str]:
     texts: dict[str, str] = {}
     for base in reversed(cls.__mro__):
         if is_dataclass(base):
-            if base not in _TEXTS:
-                _TEXTS[base] = _read_field_docstrings(base)
-            texts |= _TEXTS[base]
+            if base not in _FIELD_DOCSTRINGS:
+                _FIELD_DOCSTRINGS[base] = _read_field_docstrings(base)
+            texts |= _FIELD_DOCSTRINGS[base]
     return texts
 
 
@@ -274,13 +283,13 @@ def _read_field_docstrings(cls: type) -> dict[str, str]:
     except (OSError, TypeError):  # Without source files, fedsim still runs but has no field descriptions.
         return {}
     body = tree.body[0].body if isinstance(tree.body[0], ast.ClassDef) else []
-    found: dict[str, str] = {}
-    for place, following in pairwise(body):
-        if isinstance(place, ast.AnnAssign) and isinstance(place.target, ast.Name):
+    docstrings: dict[str, str] = {}
+    for statement, following in pairwise(body):
+        if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
             text = _get_string_literal(following)
             if text:
-                found[place.target.id] = " ".join(text.split())
-    return found
+                docstrings[statement.target.id] = " ".join(text.split())
+    return docstrings
 
 
 def _get_string_literal(statement: ast.stmt) -> str:
@@ -288,8 +297,10 @@ def _get_string_literal(statement: ast.stmt) -> str:
     return value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
 
 
-def _extension_point(place: OneOf) -> ExtensionPoint | None:
-    """Return the extension point of a key, importing it if the key gives only its name."""
-    found = resolve_name(place.extension_point) if isinstance(place.extension_point, str) else place.extension_point
-    assert found is None or isinstance(found, ExtensionPoint)
-    return found
+def _get_extension_point(one_of: OneOf) -> ExtensionPoint | None:
+    """Return the plugin extension point of a scenario key, importing it first if it is given by name."""
+    extension_point = (
+        resolve_name(one_of.extension_point) if isinstance(one_of.extension_point, str) else one_of.extension_point
+    )
+    assert extension_point is None or isinstance(extension_point, ExtensionPoint)
+    return extension_point

@@ -33,7 +33,7 @@ MAX_DEPTH = 100
 MAX_PROBLEMS = 200
 MAX_VALUES = 2_000_000
 MAX_REPEATED = 1_000_000
-"""The maximum number of values that aliases may repeat. A few lines of nested aliases can expand to billions."""
+"""The maximum number of values that YAML aliases may repeat. A few nested aliases can expand to billions."""
 
 _FORBIDDEN = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _PLAIN_TAGS = {"tag:yaml.org,2002:" + kind for kind in ("str", "int", "float", "bool", "null", "map", "seq")}
@@ -60,40 +60,40 @@ def read(data: bytes, file: str, source: Source = "file") -> Document:
         return reject("the file is UTF-16 text; save it as UTF-8")
     data = data.removeprefix(BOM_UTF8)
     if b"\0" in data:
-        return reject("this is not a text file (it has zero bytes)", *_place_of(data, data.index(b"\0")))
+        return reject("this is not a text file (it has zero bytes)", *_get_line_and_column(data, data.index(b"\0")))
     try:
         text = data.decode("utf-8")
     except UnicodeDecodeError as error:
-        place = _place_of(data, error.start)
-        return reject(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *place)
-    problems = [_forbidden_character(text, found, file) for found in list(_FORBIDDEN.finditer(text))[:20]]
+        location = _get_line_and_column(data, error.start)
+        return reject(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *location)
+    problems = [_report_forbidden_character(text, match, file) for match in list(_FORBIDDEN.finditer(text))[:20]]
     # Remove the forbidden characters, so that the parser can continue and find further errors.
     return _Composer(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)
 
 
-def _place_of(data: bytes, offset: int) -> tuple[int, int]:
+def _get_line_and_column(data: bytes, offset: int) -> tuple[int, int]:
     start = data.rfind(b"\n", 0, offset) + 1
     return data.count(b"\n", 0, offset) + 1, len(data[start:offset].decode("utf-8", "replace")) + 1
 
 
-def _forbidden_character(text: str, found: re.Match[str], file: str) -> Problem:
-    line = text.count("\n", 0, found.start()) + 1
-    column = found.start() - text.rfind("\n", 0, found.start())
+def _report_forbidden_character(text: str, match: re.Match[str], file: str) -> Problem:
+    line = text.count("\n", 0, match.start()) + 1
+    column = match.start() - text.rfind("\n", 0, match.start())
     return Problem(
-        file, line, column, "", f"a control character (0x{ord(found.group()):02x}) is not allowed; remove it"
+        file, line, column, "", f"a control character (0x{ord(match.group()):02x}) is not allowed; remove it"
     )
 
 
 class _StopParsing(Exception):  # noqa: N818  (used for control flow, not as an error)
-    """Raised to skip the rest of the text."""
+    """Raised inside the YAML parser to skip the rest of the text after a fatal error."""
 
 
 @dataclass
 class _OpenCollection:
-    """A list or mapping that is still being read. For a mapping, `nodes` alternates keys and values."""
+    """A YAML list or mapping that is still being parsed. For a mapping, `nodes` alternates keys and values."""
 
     mapping: bool
-    place: SourceLocation
+    location: SourceLocation
     anchor: str | None
     nodes: list[Node] = field(default_factory=list)
     size: int = 1
@@ -131,8 +131,8 @@ class _Composer:
             elif isinstance(event, yaml.CollectionStartEvent):
                 self._start(event)
             elif isinstance(event, yaml.CollectionEndEvent):
-                done = self.open.pop()
-                self._add(self._close(done), done.size, done.anchor)
+                collection = self.open.pop()
+                self._add(self._close(collection), collection.size, collection.anchor)
             elif isinstance(event, yaml.AliasEvent):
                 self._resolve_alias(event)
             elif isinstance(event, yaml.DocumentStartEvent):
@@ -147,16 +147,16 @@ class _Composer:
     def _locate_event(self, event: Any) -> SourceLocation:
         return SourceLocation(self.file, event.start_mark.line + 1, event.start_mark.column + 1, self.source)
 
-    def _report(self, place: SourceLocation, message: str, key: str = "") -> None:
+    def _report(self, location: SourceLocation, message: str, key: str = "") -> None:
         if len(self.problems) < MAX_PROBLEMS:
-            self.problems.append(Problem(place.file, place.line, place.column, key, message))
+            self.problems.append(Problem(location.file, location.line, location.column, key, message))
 
-    def _stop(self, place: SourceLocation, message: str) -> None:
-        self._report(place, message)
+    def _stop(self, location: SourceLocation, message: str) -> None:
+        self._report(location, message)
         raise _StopParsing
 
     def _format_current_key(self) -> str:
-        """Return the dotted key of what is being read."""
+        """Return the dotted key of the YAML value that is being parsed."""
         names = []
         for level in self.open:
             last = level.nodes[-1] if level.mapping and len(level.nodes) % 2 else None
@@ -165,20 +165,20 @@ class _Composer:
         return ".".join(names)
 
     def _read_scalar(self, event: Any) -> ScalarNode:
-        place = self._locate_event(event)
+        location = self._locate_event(event)
         unquoted = event.style is None or event.style == ""
         if event.tag is None or event.tag == "!":
-            return ScalarNode(resolve(event.value) if unquoted and event.tag is None else event.value, place)
-        if not self._is_plain(event):
-            return ScalarNode(UnreadableNode(), place)
+            return ScalarNode(resolve(event.value) if unquoted and event.tag is None else event.value, location)
+        if not self._check_tag(event):
+            return ScalarNode(UnreadableNode(), location)
         if event.tag.endswith(":str"):
-            return ScalarNode(event.value, place)
+            return ScalarNode(event.value, location)
         value = resolve(event.value)
         if event.tag.endswith(":float"):
-            value = float(value) if isinstance(value, int) else _BARE.get(event.value, value)
-        return ScalarNode(value, place)
+            value = float(value) if isinstance(value, int) else _UNDOTTED_FLOATS.get(event.value, value)
+        return ScalarNode(value, location)
 
-    def _is_plain(self, event: Any) -> bool:
+    def _check_tag(self, event: Any) -> bool:
         if event.tag in (None, "!") or event.tag in _PLAIN_TAGS:
             return True
         tag = event.tag.replace("tag:yaml.org,2002:", "!!")
@@ -190,31 +190,31 @@ class _Composer:
         return False
 
     def _start(self, event: Any) -> None:
-        place = self._locate_event(event)
+        location = self._locate_event(event)
         if len(self.open) >= MAX_DEPTH:
-            self._stop(place, f"values are nested more than {MAX_DEPTH} deep")
+            self._stop(location, f"values are nested more than {MAX_DEPTH} deep")
         if event.anchor:
             # Marks it as unfinished: an alias to it from inside would recurse forever.
             self.anchors[event.anchor] = None
         mapping = isinstance(event, yaml.MappingStartEvent)
-        self.open.append(_OpenCollection(mapping, place, event.anchor, broken=not self._is_plain(event)))
+        self.open.append(_OpenCollection(mapping, location, event.anchor, broken=not self._check_tag(event)))
 
     def _resolve_alias(self, event: Any) -> None:
-        place = self._locate_event(event)
+        location = self._locate_event(event)
         if event.anchor not in self.anchors:
             self._report(
-                place,
+                location,
                 f"*{event.anchor} refers to an undefined anchor; write &{event.anchor} before it",
                 self._format_current_key(),
             )
-            self._add(ScalarNode(UnreadableNode(), place), 1, None)
+            self._add(ScalarNode(UnreadableNode(), location), 1, None)
             return
-        found = self.anchors[event.anchor]
-        if found is None:
-            self._report(place, f"*{event.anchor} would contain itself", self._format_current_key())
-            self._add(ScalarNode(UnreadableNode(), place), 1, None)
+        anchored = self.anchors[event.anchor]
+        if anchored is None:
+            self._report(location, f"*{event.anchor} would contain itself", self._format_current_key())
+            self._add(ScalarNode(UnreadableNode(), location), 1, None)
         else:
-            self._add(found[0], found[1], None)
+            self._add(anchored[0], anchored[1], None)
 
     def _add(self, node: Node, size: int, anchor: str | None) -> None:
         self.count += 1
@@ -230,17 +230,17 @@ class _Composer:
         level.size += size
         # Written values count on both sides, so the difference is the repeated values.
         if level.size > self.count + MAX_REPEATED:
-            self._stop(level.place, f"aliases repeat more than {MAX_REPEATED:,} values here")
+            self._stop(level.location, f"aliases repeat more than {MAX_REPEATED:,} values here")
 
-    def _close(self, done: _OpenCollection) -> Node:
-        if done.broken:
-            return ScalarNode(UnreadableNode(), done.place)
-        if not done.mapping:
-            return ListNode(tuple(done.nodes), done.place)
+    def _close(self, collection: _OpenCollection) -> Node:
+        if collection.broken:
+            return ScalarNode(UnreadableNode(), collection.location)
+        if not collection.mapping:
+            return ListNode(tuple(collection.nodes), collection.location)
         entries: dict[str, MappingEntry] = {}
         merged: list[Node] = []
         # After a syntax error, the last key can lack a value.
-        for key, value in zip(done.nodes[::2], done.nodes[1::2], strict=False):
+        for key, value in zip(collection.nodes[::2], collection.nodes[1::2], strict=False):
             name = self._read_key_name(key)
             if name is None:
                 continue
@@ -257,7 +257,7 @@ class _Composer:
                 entries = {**source.entries, **entries}  # Explicit keys override merged keys.
             else:
                 self._report(source.place, "`<<` takes a mapping, or a list of mappings", self._format_current_key())
-        return MappingNode(entries, done.place)
+        return MappingNode(entries, collection.location)
 
     def _read_key_name(self, key: Node) -> str | None:
         if isinstance(key, ScalarNode) and isinstance(key.value, str):
@@ -274,22 +274,22 @@ class _Composer:
         # For these errors, the start of the key or quote is more useful than the place where the parser gave up.
         if problem in ("could not find expected ':'", "found unexpected end of stream") and start:
             mark, start = start, None
-        place = SourceLocation(self.file, mark.line + 1, mark.column + 1) if mark else SourceLocation(self.file)
+        location = SourceLocation(self.file, mark.line + 1, mark.column + 1) if mark else SourceLocation(self.file)
         if "nesting" in problem:  # Newer parsers have their own depth limit, which they can reach before ours.
-            self._report(place, f"values are nested more than {MAX_DEPTH} deep")
+            self._report(location, f"values are nested more than {MAX_DEPTH} deep")
             return
         opened = f"; it starts in line {start.line + 1}" if start and mark and start.line != mark.line else ""
-        self._report(place, f"not valid YAML: {_explain_syntax_error(problem, error.context)}{opened}")
+        self._report(location, f"not valid YAML: {_explain_syntax_error(problem, error.context)}{opened}")
 
 
 def _explain_syntax_error(problem: str, context: Any) -> str:
-    for start, words in _SYNTAX.items():
+    for start, explanation in _SYNTAX_MESSAGES.items():
         if problem.startswith(start):
-            return words
+            return explanation
     return problem if not context else f"{problem} ({context})"
 
 
-_SYNTAX = {
+_SYNTAX_MESSAGES = {
     "found character that cannot start": "a value cannot start with this character; indent with spaces, not tabs, "
     "and quote text that starts with @, % or `",
     "found a tab character": "indent with spaces, not tabs",
@@ -310,14 +310,14 @@ _CONSTANTS: dict[str, bool | float | None] = {
     **dict.fromkeys(("-.inf", "-.Inf", "-.INF"), float("-inf")),
     **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
-_BARE = {word: float(word) for word in ("inf", "-inf", "nan")}
-"""The spellings that earlier releases wrote, as in `!!float inf`."""
-_STARTS = frozenset("+-.0123456789~nNtTfF")
-"""The characters that a number, boolean or null can start with."""
-_BASED = re.compile(r"0o[0-7]+\Z|0x[0-9a-fA-F]+\Z")
+_UNDOTTED_FLOATS = {word: float(word) for word in ("inf", "-inf", "nan")}
+"""The spellings of infinity and NaN that earlier releases wrote, as in `!!float inf`."""
+_NON_STRING_STARTS = frozenset("+-.0123456789~nNtTfF")
+"""The characters that a YAML number, boolean or null can start with."""
+_OCTAL_OR_HEX = re.compile(r"0o[0-7]+\Z|0x[0-9a-fA-F]+\Z")
 _NUMBER = re.compile(r"[-+]?(?:(?P<whole>[0-9]+)|(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?)\Z")
 _MAX_DIGITS = 400
-"""Longer integers stay strings. No key needs them, and Python cannot parse integers with over 4,300 digits."""
+"""YAML integers with more digits stay strings. No key needs them, and Python cannot parse more than 4,300 digits."""
 
 
 def resolve(text: str) -> str | int | float | bool | None:
@@ -326,7 +326,7 @@ def resolve(text: str) -> str | int | float | bool | None:
     >>> [resolve(word) for word in ("1e-3", "no", "012", "1:30", "0o17", "-.inf", "~", "True", "1_000")]
     [0.001, 'no', 12, '1:30', 15, -inf, None, True, '1_000']
     """
-    if text and text[0] not in _STARTS:
+    if text and text[0] not in _NON_STRING_STARTS:
         return text
     if text in _CONSTANTS:
         return _CONSTANTS[text]
@@ -334,4 +334,4 @@ def resolve(text: str) -> str | int | float | bool | None:
         return text
     if number := _NUMBER.match(text):
         return int(text) if number["whole"] else float(text)
-    return int(text, 0) if _BASED.match(text) else text
+    return int(text, 0) if _OCTAL_OR_HEX.match(text) else text

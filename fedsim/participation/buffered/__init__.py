@@ -1,1 +1,1 @@
-"""The schedule of an asynchronous, buffered server: which client trains from which model version, and when."""
+"""Scheduling for asynchronous training: when each client trains, and from which version of the global model."""

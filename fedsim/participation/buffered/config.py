@@ -1,4 +1,4 @@
-"""The section `server:`: synchronous rounds, or an asynchronous server with a buffer."""
+"""The `server:` section of a scenario, which selects synchronous rounds or asynchronous training with a buffer."""
 
 from __future__ import annotations
 
@@ -33,57 +33,67 @@ class BufferedServer:
 
     kind: Literal["buffered"] = "buffered"
     buffer: Annotated[int, Ge(1)] | None = None
-    """The number of updates per server step. The default is 1. With `arrivals`, it is the size of the largest step."""
+    """The number of client updates that the server collects before it takes a step. The default is 1. If `arrivals` is
+    given, the default is the largest number of updates in one of its steps."""
     concurrency: Annotated[int, Ge(1)] | None = None
-    """The number of clients that train at the same time. The default is all clients."""
+    """The maximum number of clients that train at the same time. The default is all clients."""
     max_staleness: Count | None = None
     """Drop an update if the server has taken more than this many steps since the client received its model."""
     round_s: Annotated[float, Gt(0)] = 1.0
-    """The length of one round of the participation process, in virtual seconds."""
+    """How often client availability is sampled again, in simulated seconds. This is the length of one round of the
+    participation process."""
     refill: Literal["arrival", "step"] = "arrival"
-    """When a new client starts in place of one that has sent its update: at once, or after the next server step."""
+    """When the server replaces a client that has sent its update: immediately (`arrival`), or after the next server
+    step (`step`)."""
     arrivals: Annotated[tuple[tuple[tuple[Count, Count], ...], ...], MinLen(1)] | None = None
-    """An explicit schedule: for each server step, the pairs [client, version]. The initial model is version 0."""
+    """A fixed list of the updates that arrive. For each server step, list the pairs [client, model version that the
+    client trained from]. The initial model is version 0."""
     file: InputPath | None = None
-    """A schedule that `fedsim schedule` wrote, relative to the scenario file. It replaces the simulated schedule."""
+    """Replay the client arrivals in this file instead of simulating them. `fedsim schedule` writes such files. The path
+    is relative to the scenario file."""
 
     @property
     def is_simulated(self) -> bool:
-        """Whether the schedule follows from the devices and the participation process, rather than being given."""
+        """Whether client arrivals are simulated from device speeds and availability, and not replayed."""
         return self.arrivals is None and self.file is None
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a schedule that is impossible for any number of clients."""
+        """Yield (key, error message) for server options that are invalid regardless of the number of clients."""
         if self.arrivals is not None and self.file is not None:
-            yield "file", "give either arrivals or a file"
+            yield "file", "cannot be combined with `arrivals`; remove one of them"
         if self.is_simulated and self.refill == "step" and (self.buffer or 1) > (self.concurrency or float("inf")):
             yield "buffer", self._explain_small_concurrency(self.concurrency or 0)
         for step, pairs in enumerate(self.arrivals or ()):
-            for place, (client, version) in enumerate(pairs):
+            for index, (client, version) in enumerate(pairs):
                 if version > step:
                     text = f"client {client} cannot arrive with version {version} in step {step + 1}"
-                    yield f"arrivals.{step}.{place}", f"{text}, because the newest version is then {step}"
+                    yield f"arrivals.{step}.{index}", f"{text}, because the newest version is then {step}"
             if self.buffer is not None and len(pairs) > self.buffer:
-                yield f"arrivals.{step}", f"lists {len(pairs)} updates, but the buffer holds {self.buffer}"
+                yield f"arrivals.{step}", f"lists {len(pairs)} updates, but `buffer` is only {self.buffer}"
         if self.arrivals is not None and (largest := max(map(len, self.arrivals))) < (self.buffer or 1):
             text = f"a buffer of {self.buffer or 1} never fills, because no step of `arrivals` lists more than"
             yield "buffer", f"{text} {largest} updates"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit the number of clients, and for an unusable file."""
-        count = world.num_clients
-        if self.is_simulated and (self.concurrency or 0) > count:
-            yield "concurrency", f"must not exceed the number of clients ({count}), got {self.concurrency}"
-        if self.is_simulated and self.refill == "step" and self.concurrency is None and (self.buffer or 1) > count:
-            yield "buffer", self._explain_small_concurrency(count)
+        """Yield (key, error message) for server options that conflict with the client count, or an invalid file."""
+        num_clients = world.num_clients
+        if self.is_simulated and (self.concurrency or 0) > num_clients:
+            yield "concurrency", f"must not exceed the number of clients ({num_clients}), got {self.concurrency}"
+        if (
+            self.is_simulated
+            and self.refill == "step"
+            and self.concurrency is None
+            and (self.buffer or 1) > num_clients
+        ):
+            yield "buffer", self._explain_small_concurrency(num_clients)
         for step, pairs in enumerate(self.arrivals or ()):
-            for place, (client, _) in enumerate(pairs):
-                if client >= count:
-                    text = f"client {client} does not exist (clients are numbered 0 to {count - 1})"
-                    yield f"arrivals.{step}.{place}", text
+            for index, (client, _) in enumerate(pairs):
+                if client >= num_clients:
+                    text = f"client {client} does not exist (clients are numbered 0 to {num_clients - 1})"
+                    yield f"arrivals.{step}.{index}", text
         if self.file is not None:
             try:
-                read_arrivals(place_of(self.file, world.folder), count)
+                read_arrivals(place_of(self.file, world.folder), num_clients)
             except ScenarioError as error:
                 yield "file", str(error)
 

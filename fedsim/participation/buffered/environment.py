@@ -1,4 +1,4 @@
-"""The environment of a run with a buffered server: the schedule, presented step by step to the training loop."""
+"""Present each step of an asynchronous server to the training loop as if it were a round."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from fedsim.participation.environment import Attendance, Environment, ScheduleHa
 
 @dataclass(kw_only=True)
 class BufferedEnvironment(Environment):
-    """An environment whose rounds are the steps of a buffered server. A client may occur several times in a step."""
+    """Provides the participants of each step of an asynchronous server. A client can appear twice in one step."""
 
     schedule: ArrivalSchedule
     max_staleness: int | None = None
 
     @cached_property
     def cursor(self) -> ScheduleCursor:
-        """The position in the schedule."""
+        """The cursor that tracks the current server step and the clients that are still training."""
         return ScheduleCursor(self.schedule, self.max_staleness)
 
     def compute_attendance(self, round: int) -> Attendance:
-        """Return the clients that were dispatched since the previous step, and those that arrived or were late."""
+        """Return the clients that started training since the previous server step, and those that finished."""
         step = self.cursor.move_to(round)
         late = list_clients(tuple(job for job in step.dropped if job.loss in ("", "deadline")))
         arrivals = RoundArrivals(step.cohort.clients, np.sort(late), late[:0], step.time_s - self.cursor.previous_s)
         return Attendance(round, np.sort(list_clients(step.dispatched)), arrivals, self.model_bytes)
 
     def hash_so_far(self, rounds: int) -> ScheduleHash:
-        """Return the schedule's hash after some steps."""
+        """Return a running hash of the client arrivals in the first `rounds` server steps."""
         return hash_arrivals(self.schedule, rounds)
 
     def add_to_hash(self, running: ScheduleHash, attendance: Attendance) -> None:
-        """Add a step's arrivals to the schedule's hash."""
+        """Add the client arrivals of one server step to the running hash of the schedule."""
         add_to_hash(running, self.cursor.move_to(attendance.round))

@@ -1,13 +1,14 @@
-"""Read and write the schedule of a buffered server as an .npz file.
+"""Read and write the schedule of an asynchronous server as an .npz file.
 
-The file has one entry per job in each of these arrays, first the jobs that ended, in that order:
+A job is one client's training from one model version. The following arrays have one entry per job. Finished jobs come
+first, ordered by server step.
 
-- `number`, `client`, `version`, `repeat` (int64) and `start_s`, `end_s` (float64); see `Job`.
+- `number`, `client`, `version`, `repeat` (int64) and `start_s`, `end_s` (float64): the attributes of `Job`.
 - `loss`: 0 for none, 1 for a crash, 2 for a lost message, and 3 for a missed deadline.
-- `step`: the server step before which the job ended, from 1; 0 if it is still in flight after the last step.
+- `step`: the server step before which the job ended, from 1; 0 if it is still running after the last step.
 - `used`: 1 if the update entered the buffer of that step, else 0.
 
-It also has `step_s`, the virtual time of each step, and the scalars `clients`, `hash` and `format`.
+It also has `step_s`, the simulated time of each step, and the scalars `clients`, `hash` and `format`.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ TIMES = ("start_s", "end_s", "step_s")
 
 
 def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> str:
-    """Write the first `rounds` steps of a schedule to `path` atomically, and return their hash."""
+    """Write the first `rounds` steps of an asynchronous server's schedule to a file, and return their hash."""
     steps = tuple(islice(schedule.steps(), rounds))
     rows = [(job, step.number, 1) for step in steps for job in step.arrived]
     rows += [(job, step.number, 0) for step in steps for job in step.dropped]
     rows.sort(key=lambda row: row[1])
-    ended = {job.number for job, _, _ in rows}
-    rows += [(job, 0, 0) for step in steps for job in step.dispatched if job.number not in ended]
+    finished = {job.number for job, _, _ in rows}
+    rows += [(job, 0, 0) for step in steps for job in step.dispatched if job.number not in finished]
     table = [(*job[:-1], LOSSES.index(job.loss), step, used) for job, step, used in rows]
     arrays: dict[str, Any] = {
-        name: np.array([row[place] for row in table], np.float64 if name in TIMES else np.int64)
-        for place, name in enumerate(COLUMNS)
+        name: np.array([row[column] for row in table], np.float64 if name in TIMES else np.int64)
+        for column, name in enumerate(COLUMNS)
     }
     digest = hash_arrivals(RecordedSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
     arrays |= {"step_s": np.array([step.time_s for step in steps]), "clients": np.int64(schedule.num_clients)}
@@ -52,7 +53,7 @@ def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> 
 
 
 def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
-    """Read and validate a schedule for `num_clients` clients. Raise ScenarioError if it is unreadable or invalid."""
+    """Read an asynchronous server's schedule from a file. Raise ScenarioError if it is unreadable or invalid."""
     try:
         with zipfile.ZipFile(path) as archive:
             names = [name.removesuffix(".npy") for name in archive.namelist()]
@@ -77,7 +78,7 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
 
 
 def _build_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple[ServerStep, ...]:
-    """Rebuild the steps from the arrays of a file. Raise ValueError if they are inconsistent."""
+    """Rebuild the server steps from the arrays of a schedule file. Raise ValueError if the arrays are inconsistent."""
     for name in (*COLUMNS, "step_s"):
         column = arrays[name]
         if column.ndim != 1 or column.dtype.kind != ("f" if name in TIMES else "i") or not (column >= 0).all():
@@ -89,9 +90,7 @@ def _build_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple
     for *values, loss, step, used in zip(*(arrays[name].tolist() for name in COLUMNS), strict=True):
         job = Job._make([*values, LOSSES[min(loss, len(LOSSES) - 1)]])
         if job.client >= num_clients or step > len(times) or job.version >= (step or len(times)) or (used and loss):
-            raise ValueError(
-                f"job {job.number} (client {job.client}, version {job.version}, step {step}) is impossible"
-            )
+            raise ValueError(f"job {job.number} (client {job.client}, version {job.version}, step {step}) is invalid")
         dispatched[job.version].append(job)
         if step:
             (arrived if used else dropped)[step - 1].append(job)

@@ -1,4 +1,4 @@
-"""Look ahead in a buffered server's schedule, without training."""
+"""Inspect future steps of an asynchronous server's schedule without training any client."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from fedsim.participation.buffered.recorded import RecordedSchedule
 
 
 class UpcomingBuffers:
-    """The buffers of a step and of the steps after it, as a sample of what the server receives around that time.
+    """Uses the next few buffers of an asynchronous server as a sample of the cohorts that it could receive.
 
-    A finite schedule continues from its start.
+    A finite schedule restarts from its first step when it ends.
     """
 
     def __init__(self, schedule: ArrivalSchedule, count: int) -> None:
@@ -29,28 +29,29 @@ class UpcomingBuffers:
         finite = schedule.recorded if isinstance(schedule, RecordedSchedule) else None
         self._steps: Iterator[ServerStep] = schedule.steps() if finite is None else cycle(finite)
         self._window: deque[ServerStep] = deque(maxlen=self._count)
-        self._taken = 0
+        self._num_steps_read = 0
 
     def sample(self, step: int) -> list[Cohort]:
-        """Return `count` consecutive buffers from a step on, each as if it were the buffer of that step."""
+        """Return the cohorts of `count` consecutive server steps, starting at `step` and all labeled as that step."""
         last = step + self._count - 1
-        if self._taken > last:
+        if self._num_steps_read > last:
             self._rewind()
-        while self._taken < last:
+        while self._num_steps_read < last:
             self._window.append(next(self._steps))
-            self._taken += 1
+            self._num_steps_read += 1
         return [replace(upcoming.cohort, round=step) for upcoming in self._window]
 
 
 @dataclass(frozen=True)
 class ScheduleSummary:
-    """The first steps of a schedule in numbers.
+    """Buffer sizes, peak resource needs and duration of an asynchronous server's schedule.
 
     Attributes
     ----------
     sizes : (steps,) the number of updates in each buffer.
-    most_versions, most_jobs : the most model versions and jobs that a step needs, including those that arrive in it.
-    time_s : the virtual time of the last step.
+    most_versions : the largest number of model versions that are in use during one step.
+    most_jobs : the largest number of training jobs that are running or arriving during one step.
+    time_s : the simulated time of the last step.
     """
 
     sizes: Ids
@@ -60,10 +61,10 @@ class ScheduleSummary:
 
 
 def summarize_arrivals(schedule: ArrivalSchedule, steps: int, max_staleness: int | None) -> ScheduleSummary:
-    """Follow a schedule for `steps` steps, and return its summary."""
+    """Return the buffer sizes, peak resource needs and duration of the first `steps` asynchronous server steps."""
     cursor, sizes, versions, jobs = ScheduleCursor(schedule, max_staleness), [], 1, 0
     for number in range(1, steps + 1):
-        versions = max(versions, len(cursor.versions) + 1)  # The current model is one more.
+        versions = max(versions, len(cursor.versions) + 1)  # Add one for the current model.
         sizes.append(len(cursor.move_to(number).arrived))
         jobs = max(jobs, len(cursor.in_flight) + sizes[-1])
     return ScheduleSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to(steps).time_s)

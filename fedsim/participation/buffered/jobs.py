@@ -1,4 +1,4 @@
-"""The parts of a buffered server's schedule (jobs and steps), its hash, and a cursor that follows it step by step."""
+"""The training jobs and server steps that make up the schedule of an asynchronous server."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ LOSSES: tuple[Loss, ...] = ("", "crash", "message_loss", "deadline")
 
 
 class Job(NamedTuple):
-    """One client's training from one model version.
+    """One client's local training in an asynchronous run, starting from one version of the global model.
 
     Attributes
     ----------
     number : identifies the job within its schedule.
     client : the client's id.
     version : the number of server steps that had been taken when the client received the model.
-    repeat : the number of earlier jobs of this client from the same version. It keeps their random draws apart.
-    start_s, end_s : the virtual times at which the job is dispatched, and at which it arrives or is given up.
+    repeat : the number of earlier jobs of this client from the same version. Each repeat gets its own random numbers.
+    start_s, end_s : the simulated times at which the job starts, and at which it arrives or is abandoned.
     loss : why the update never arrives, or "" if it does.
     """
 
@@ -41,12 +41,12 @@ class Job(NamedTuple):
 
 @dataclass(frozen=True)
 class ServerStep:
-    """Everything that happens after one server step, up to and including the next.
+    """One step of an asynchronous server, with the training jobs that started and ended since the previous step.
 
     Attributes
     ----------
     number : the number of the step, from 1. It turns version `number - 1` into version `number`.
-    time_s : the virtual time of the step.
+    time_s : the simulated time of the step.
     dispatched : the jobs that start from version `number - 1`.
     arrived : the jobs in the buffer, in the order of their arrival.
     dropped : the jobs that ended without entering the buffer: those with a `loss`, and those that were too stale.
@@ -60,40 +60,40 @@ class ServerStep:
 
     @cached_property
     def buffer(self) -> tuple[Job, ...]:
-        """The arrived jobs in ascending order of clients. The jobs of one client stay in the order of their arrival."""
+        """The jobs whose updates this server step aggregates, sorted by client and then by arrival time."""
         return tuple(sorted(self.arrived, key=lambda job: job.client))
 
     @cached_property
     def cohort(self) -> Cohort:
-        """The buffer as a strategy sees it: its clients, and the staleness of their updates."""
+        """The clients whose updates this server step aggregates, with the staleness of each update."""
         versions = np.array([job.version for job in self.buffer], np.int64)
         return Cohort(self.number, list_clients(self.buffer), delays=self.number - 1 - versions)
 
 
 class ArrivalSchedule(Protocol):
-    """The schedule of a buffered server. It depends neither on the model's values nor on the number of rounds."""
+    """The sequence of steps of an asynchronous server, which is independent of the model and the number of rounds."""
 
     @property
     def num_clients(self) -> int:
-        """The number of clients, N."""
+        """The total number of clients."""
 
     def steps(self) -> Iterator[ServerStep]:
-        """Yield the steps from the first one. Raise ScenarioError if there can be no further step."""
+        """Yield the server steps in order. Raise ScenarioError if a further step is impossible."""
 
 
 def list_clients(jobs: tuple[Job, ...]) -> Ids:
-    """Return the client of each job."""
+    """Return an array with the client ID of each training job."""
     return np.array([job.client for job in jobs], np.int64)
 
 
 def add_to_hash(running: ScheduleHash, step: ServerStep) -> None:
-    """Add a step to a schedule's hash: its number of arrivals, then their pairs (client, version), all as int64."""
+    """Add a server step to a running hash: the number of arrivals, then each (client, model version), as int64."""
     numbers = [len(step.arrived), *(number for job in step.arrived for number in (job.client, job.version))]
     running.add_bytes(np.array(numbers, "<i8").tobytes())
 
 
 def hash_arrivals(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
-    """Return the hash of the first `rounds` steps of a schedule."""
+    """Return a running hash of the client arrivals in the first `rounds` steps of an asynchronous server."""
     running = ScheduleHash(schedule.num_clients)
     for step in islice(schedule.steps(), rounds):
         add_to_hash(running, step)
@@ -101,12 +101,14 @@ def hash_arrivals(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
 
 
 class ScheduleCursor:
-    """Follows a schedule and tracks the jobs in flight. Moving backward replays the schedule from its start.
+    """Iterates over an asynchronous server's schedule and tracks the training jobs that are still running.
+
+    Moving backward replays the schedule from its start.
 
     Attributes
     ----------
-    in_flight : by number, the jobs that can still enter a buffer after the current step.
-    previous_s : the virtual time of the step before the current one.
+    in_flight : the running jobs whose updates can still be used after the current step, by job number.
+    previous_s : the simulated time of the step before the current one.
     """
 
     def __init__(self, schedule: ArrivalSchedule, max_staleness: int | None = None) -> None:
@@ -120,7 +122,7 @@ class ScheduleCursor:
         self.previous_s = 0.0
 
     def move_to(self, number: int) -> ServerStep:
-        """Make a step the current one, and return it."""
+        """Advance or rewind to the server step with this number, and return that step."""
         if number < self._step.number:
             self._rewind()
         while self._step.number < number:
@@ -137,5 +139,5 @@ class ScheduleCursor:
 
     @property
     def versions(self) -> set[int]:
-        """The model versions from which the jobs in flight started."""
+        """The versions of the global model that running training jobs started from."""
         return {job.version for job in self.in_flight.values()}

@@ -1,4 +1,4 @@
-"""A buffered server's schedule that is given in full: by `server.arrivals`, or by a file."""
+"""Asynchronous server schedules that are listed in `server.arrivals` or read from a file, and not simulated."""
 
 from __future__ import annotations
 
@@ -13,35 +13,38 @@ from fedsim.participation.buffered.jobs import Job, ServerStep
 
 @dataclass(frozen=True, eq=False)
 class RecordedSchedule:
-    """A finite schedule. `key` is the scenario key that it comes from."""
+    """A fixed list of asynchronous server steps, with the scenario key that supplied it (for error messages)."""
 
     num_clients: int
     recorded: tuple[ServerStep, ...]
     key: str
 
     def steps(self) -> Iterator[ServerStep]:
-        """Yield the steps. Raise ScenarioError if a step beyond the last one is requested."""
+        """Yield the recorded server steps. Raise ScenarioError if a step beyond the last one is requested."""
         yield from self.recorded
         raise ScenarioError(f"rounds: must not exceed the {len(self.recorded)} server steps of {self.key}")
 
     def drop_stale(self, max_staleness: int | None) -> RecordedSchedule:
-        """Return the schedule without the arrivals whose staleness exceeds a limit. The steps stay where they are."""
+        """Return a copy of the schedule in which updates older than `max_staleness` are dropped.
+
+        The number and the times of the server steps do not change.
+        """
         if max_staleness is None:
             return self
 
         def drop(step: ServerStep) -> ServerStep:
             oldest = step.number - 1 - max_staleness
-            kept = tuple(job for job in step.arrived if job.version >= oldest)
-            late = tuple(job for job in step.arrived if job.version < oldest)
-            return replace(step, arrived=kept, dropped=step.dropped + late)
+            fresh = tuple(job for job in step.arrived if job.version >= oldest)
+            stale = tuple(job for job in step.arrived if job.version < oldest)
+            return replace(step, arrived=fresh, dropped=step.dropped + stale)
 
         return replace(self, recorded=tuple(map(drop, self.recorded)))
 
 
 def build_listed_schedule(arrivals: Sequence[Sequence[tuple[int, int]]], durations: Vector) -> RecordedSchedule:
-    """Build the schedule of `server.arrivals`.
+    """Build an asynchronous server's schedule from the (client, model version) pairs in `server.arrivals`.
 
-    A job starts when its version is created, and a step takes place as soon as all its jobs can have ended.
+    A client starts training when its model version is created. The server steps as soon as all its clients are done.
 
     Parameters
     ----------

@@ -1,14 +1,14 @@
-"""Simulate the schedule of a buffered server from the clients' speeds and availability.
+"""Simulate the schedule of an asynchronous server from the clients' speeds and availability.
 
-1. Up to `concurrency` clients train at once. A free place goes to a client drawn uniformly among those that are idle
-   and available. If there is none, the place waits for one.
-2. An arrival first enters the buffer. The server then steps if the buffer is full, and then fills the free place from
-   the newest version. Simultaneous arrivals are handled one after the other, in ascending order of clients.
-3. Round r of the participation process covers the virtual times from (r - 1) `round_s` to r `round_s`. Availability
-   matters only at dispatch: a client that becomes unavailable finishes its job.
-4. A crash or a lost message frees the place when the update was due. A missed deadline frees it at the deadline.
+1. Up to `concurrency` clients train at once, each in one slot. A free slot goes to a client drawn uniformly from those
+   that are idle and available. If there is no such client, the slot stays free until there is one.
+2. An arriving update first enters the buffer. The server then steps if the buffer is full. Finally, it fills the free
+   slot with a client that gets the newest model. Simultaneous arrivals are handled in ascending order of client ID.
+3. Round r of the participation process covers the simulated times from (r - 1) `round_s` to r `round_s`. Availability
+   matters only at the start of a job: a client that becomes unavailable still finishes its job.
+4. A crash or a lost message frees the slot when the update was due. A missed deadline frees it at the deadline.
 
-The random numbers of a job (the choice of its client, its jitter and its fault) are keyed by the seed and its number.
+The random numbers of a job (its client, its jitter and its fault) depend only on the seed and the job's number.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import FullProcess
 
 DRAWS_PER_BLOCK = 1024
-"""The number of jobs whose random numbers are drawn together."""
+"""The number of training jobs whose random numbers are generated in one vectorized call."""
 MAX_FRUITLESS_EVENTS = 100_000
-"""After this many idle rounds or lost jobs in a row, fedsim reports that the buffer can never fill."""
+"""After this many idle rounds or lost updates in a row, fedsim reports that the server's buffer can never fill."""
 
 
 @dataclass(frozen=True, eq=False)
 class SimulatedSchedule:
-    """An endless schedule of a buffered server, simulated from the clients' speeds and availability.
+    """An endless schedule for an asynchronous server, simulated from the clients' speeds and availability.
 
     Attributes
     ----------
@@ -57,20 +57,20 @@ class SimulatedSchedule:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients, N."""
+        """The total number of clients."""
         return self.process.num_clients
 
     def steps(self) -> Iterator[ServerStep]:
-        """Yield the steps from the first one. Raise ScenarioError if the buffer cannot fill."""
+        """Yield the server steps in order. Raise ScenarioError if the server's buffer can never fill."""
         return _Simulation(self).run()
 
 
 class _IdleClients:
-    """The clients that are idle and available. Within a round, taking or returning a client takes constant time."""
+    """The pool of clients that are available and not training. Removing or adding a client takes constant time."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self.changes = not isinstance(process, FullProcess)
+        self.varies_by_round = not isinstance(process, FullProcess)
         self._busy: set[int] = set()
         self._load(1)
 
@@ -81,26 +81,26 @@ class _IdleClients:
         self._available[available] = True
         idle = self._available.copy()
         idle[np.fromiter(self._busy, np.int64, len(self._busy))] = False
-        found = np.flatnonzero(idle)
-        self._pool, self.size = np.empty(len(available), np.int64), len(found)
-        self._pool[: self.size] = found
+        idle_ids = np.flatnonzero(idle)
+        self._pool, self.size = np.empty(len(available), np.int64), len(idle_ids)
+        self._pool[: self.size] = idle_ids
 
     def advance(self, round: int) -> None:
-        """Move on to a round of the participation process, if it is a later one."""
-        if self.changes and round > self.round:
+        """Update the available clients to a later round of the participation process. Earlier rounds are ignored."""
+        if self.varies_by_round and round > self.round:
             self._load(round)
 
     def take(self, uniform: float) -> int:
-        """Return the client that a uniform number in [0, 1) selects, and mark it as busy."""
-        place = int(uniform * self.size)
-        client: int = self._pool.item(place)
+        """Pick an idle client with a uniform random number in [0, 1), mark the client as busy, and return its ID."""
+        index = int(uniform * self.size)
+        client: int = self._pool.item(index)
         self.size -= 1
-        self._pool[place] = self._pool[self.size]
+        self._pool[index] = self._pool[self.size]
         self._busy.add(client)
         return client
 
     def release(self, client: int) -> None:
-        """Mark a client as idle."""
+        """Mark a client as idle after its training job has ended."""
         self._busy.remove(client)
         if self._available[client]:
             self._pool[self.size] = client
@@ -108,23 +108,23 @@ class _IdleClients:
 
 
 class _Simulation:
-    """One pass through a schedule, event by event."""
+    """A discrete-event simulation of clients that train concurrently and send updates to an asynchronous server."""
 
     def __init__(self, schedule: SimulatedSchedule) -> None:
         self._schedule, self._server = schedule, schedule.server
         self._idle = _IdleClients(schedule.process)
-        self._draws = _draw_job_numbers(schedule.clock, schedule.faults)
+        self._draws = _draw_job_randomness(schedule.clock, schedule.faults)
         self._running: list[tuple[float, int, Job]] = []
-        self._free = self._server.concurrency or schedule.num_clients
+        self._free_slots = self._server.concurrency or schedule.num_clients
         self._now = 0.0
         self._version = 0
         self._dispatched: list[Job] = []
         self._repeats: Counter[int] = Counter()
-        self._fruitless: Counter[str] = Counter()
-        self._patience = MAX_FRUITLESS_EVENTS + self._free
+        self._failures: Counter[str] = Counter()
+        self._max_failures = MAX_FRUITLESS_EVENTS + self._free_slots
 
     def run(self) -> Iterator[ServerStep]:
-        """Yield the steps."""
+        """Simulate client arrivals and yield a server step whenever the buffer is full."""
         size, limit = self._server.buffer or 1, self._server.max_staleness
         while True:
             arrived: list[Job] = []
@@ -134,10 +134,10 @@ class _Simulation:
                 if job.loss or (limit is not None and self._version - job.version > limit):
                     dropped.append(job)
                     self._release(job)
-                    self._count_fruitless(job.loss or "stale", len(arrived))
+                    self._count_failure(job.loss or "stale", len(arrived))
                 else:
                     arrived.append(job)
-                    self._fruitless.clear()
+                    self._failures.clear()
                     if self._server.refill == "arrival":
                         self._release(job)
             for job in arrived if self._server.refill == "step" else ():
@@ -147,19 +147,19 @@ class _Simulation:
             self._dispatched, self._repeats = [], Counter()
 
     def _wait_for_job(self, buffered: int) -> Job:
-        """Fill the free places, then advance the clock until a job ends, and return that job."""
+        """Start clients in all free slots, advance the clock until a training job ends, and return that job."""
         idle, round_s = self._idle, self._server.round_s
-        if self._free:
+        if self._free_slots:
             idle.advance(floor(self._now / round_s) + 1)
         while True:
-            while self._free and idle.size:
+            while self._free_slots and idle.size:
                 self._dispatch()
-            next_round_s = idle.round * round_s if self._free and idle.changes else inf
+            next_round_s = idle.round * round_s if self._free_slots and idle.varies_by_round else inf
             if self._running and self._running[0][0] <= next_round_s:
                 self._now, _, job = heappop(self._running)
                 return job
             if not self._running:
-                self._count_fruitless("unavailable", buffered)
+                self._count_failure("unavailable", buffered)
             self._now = max(self._now, next_round_s)
             idle.advance(idle.round + 1)
 
@@ -171,20 +171,20 @@ class _Simulation:
             seconds, loss = deadline_s, "deadline"
         job = Job(number, client, self._version, self._repeats[client], self._now, self._now + seconds, loss)
         self._repeats[client] += 1
-        self._free -= 1
+        self._free_slots -= 1
         self._dispatched.append(job)
         heappush(self._running, (job.end_s, client, job))
 
     def _release(self, job: Job) -> None:
         self._idle.release(job.client)
-        self._free += 1
+        self._free_slots += 1
 
-    def _count_fruitless(self, cause: str, buffered: int) -> None:
-        """Count an event that brought no update. Raise ScenarioError after too many in a row."""
-        self._fruitless[cause] += 1
-        if self._fruitless.total() <= self._patience:
+    def _count_failure(self, cause: str, buffered: int) -> None:
+        """Count an idle round or a dropped update. Raise ScenarioError after too many in a row."""
+        self._failures[cause] += 1
+        if self._failures.total() <= self._max_failures:
             return
-        cause, events = self._fruitless.most_common(1)[0]
+        cause, events = self._failures.most_common(1)[0]
         reasons = {
             "unavailable": f"no idle client was available in {events:,} rounds of `participation`",
             "deadline": f"{events:,} jobs missed `devices.deadline_s`",
@@ -195,15 +195,15 @@ class _Simulation:
         raise ScenarioError(f"server.buffer: the buffer can never fill: {state}, and then {reason}")
 
 
-def _draw_job_numbers(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, Loss]]:
-    """Yield for each job: its number, the uniform number that selects its client, its jitter factor and its fault."""
+def _draw_job_randomness(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, Loss]]:
+    """Yield each training job's number and random draws: a number to pick the client, a time factor and a fault."""
     for block in count():
         numbers = np.arange(block * DRAWS_PER_BLOCK, (block + 1) * DRAWS_PER_BLOCK)
         uniforms = rng.uniforms(rng.digest(clock.seed, "server.dispatch"), numbers)
         losses = np.zeros(len(numbers), np.int64)
         if faults is not None:
-            struck = faults.events(clock.seed, 0, numbers)  # Round 0 is not used by a synchronous run.
-            losses[struck["crash"]] = LOSSES.index("crash")
-            losses[struck["message_loss"]] = LOSSES.index("message_loss")
+            masks = faults.events(clock.seed, 0, numbers)  # Round 0 is not used by a synchronous run.
+            losses[masks["crash"]] = LOSSES.index("crash")
+            losses[masks["message_loss"]] = LOSSES.index("message_loss")
         factors = clock.draw_jitter(0, numbers)
         yield from zip(numbers.tolist(), uniforms.tolist(), factors.tolist(), (LOSSES[k] for k in losses), strict=True)

@@ -1,4 +1,4 @@
-"""Statistics of a buffered server's schedule, as plain values and as table rows."""
+"""Compute statistics of an asynchronous server's schedule, and format them for JSON and for tables."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.jobs import ServerStep, list_clients
 
 FIRST_JOBS = 400
-"""The first steps are kept for drawing until they hold this many jobs."""
+"""The timeline plot shows the first server steps, until they contain this many training jobs."""
 
 
 @dataclass(frozen=True)
 class ArrivalStatistics:
-    """Totals over the first steps of a schedule.
+    """Counts of client updates, training time and staleness over the steps of an asynchronous server.
 
     Attributes
     ----------
-    steps, time_s : the number of server steps, and the virtual time of the last one.
+    steps, time_s : the number of server steps, and the simulated time of the last one.
     arrivals, busy_s : (N,) each client's number of aggregated updates, and the seconds that they took in all.
     staleness : the number of aggregated updates with staleness 0, 1, 2 and so on.
     dropped : the number of jobs that were lost, missed their deadline or were too stale.
-    first : the first steps themselves.
+    first : the first few server steps, for the timeline plot.
     """
 
     steps: int
@@ -38,7 +38,7 @@ class ArrivalStatistics:
 
 
 def count_arrivals(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStatistics:
-    """Add up the steps of a schedule. There must be at least one."""
+    """Count the client updates, training time and staleness over one or more asynchronous server steps."""
     arrivals, busy_s, staleness = np.zeros(num_clients, np.int64), np.zeros(num_clients), np.zeros(1, np.int64)
     first: list[ServerStep] = []
     dropped = jobs = 0
@@ -56,10 +56,10 @@ def count_arrivals(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStat
 
 
 def summarize_staleness(histogram: Ids) -> dict[str, Any]:
-    """Return the mean and the percentiles 0 to 100 of a histogram of staleness; an empty dict without updates.
+    """Return the mean and the percentiles 0 to 100 of a staleness histogram, or an empty dict if it has no counts.
 
-    >>> found = summarize_staleness(np.array([0, 3, 0, 1]))
-    >>> found["mean"], [found["percentiles"][place] for place in (0, 75, 76, 100)]
+    >>> summary = summarize_staleness(np.array([0, 3, 0, 1]))
+    >>> summary["mean"], [summary["percentiles"][q] for q in (0, 75, 76, 100)]
     (1.5, [1, 1, 3, 3])
     """
     total = int(histogram.sum())
@@ -70,54 +70,58 @@ def summarize_staleness(histogram: Ids) -> dict[str, Any]:
     return {"mean": mean, "percentiles": np.searchsorted(np.cumsum(histogram), ranks).tolist()}
 
 
-def describe_arrivals(found: ArrivalStatistics, target: Vector, effective: Vector | None) -> dict[str, Any]:
-    """Return the content of participation.json. `target` and `effective` are the clients' weights, (N,) each."""
+def describe_arrivals(stats: ArrivalStatistics, target: Vector, effective: Vector | None) -> dict[str, Any]:
+    """Return the statistics of an asynchronous schedule as a dict for participation.json.
+
+    `target` holds each client's weight in the objective, and `effective` the weight that its updates actually get.
+    """
     return {
-        "clients": len(found.arrivals),
-        "rounds": found.steps,
-        "virtual_s": found.time_s,
-        "client_updates": int(found.arrivals.sum()),
-        "dropped": found.dropped,
-        "clients_never_seen": int((found.arrivals == 0).sum()),
-        "staleness": summarize_staleness(found.staleness),
-        "staleness_histogram": found.staleness.tolist(),
+        "clients": len(stats.arrivals),
+        "rounds": stats.steps,
+        "virtual_s": stats.time_s,
+        "client_updates": int(stats.arrivals.sum()),
+        "dropped": stats.dropped,
+        "clients_never_seen": int((stats.arrivals == 0).sum()),
+        "staleness": summarize_staleness(stats.staleness),
+        "staleness_histogram": stats.staleness.tolist(),
         "objective_tv": None if effective is None else float(0.5 * np.abs(effective - target).sum()),
-        "arrivals": found.arrivals.tolist(),
+        "arrivals": stats.arrivals.tolist(),
         "effective_weight": None if effective is None else effective.tolist(),
     }
 
 
-def list_totals(known: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the result of `describe_arrivals` as table rows (quantity, value)."""
+def list_totals(summary: dict[str, Any]) -> list[tuple[str, str]]:
+    """Format the statistics of an asynchronous schedule as table rows of (quantity, value)."""
     rows = [
-        ("simulated time (s)", f"{known['virtual_s']:,.6g}"),
-        ("client updates", f"{known['client_updates']:,}"),
-        ("dropped updates", f"{known['dropped']:,}"),
-        ("clients never seen", f"{known['clients_never_seen']:,} of {known['clients']:,}"),
+        ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),
+        ("client updates", f"{summary['client_updates']:,}"),
+        ("dropped updates", f"{summary['dropped']:,}"),
+        ("clients never seen", f"{summary['clients_never_seen']:,} of {summary['clients']:,}"),
     ]
-    if staleness := known["staleness"]:
-        median, high, most = (staleness["percentiles"][place] for place in (50, 95, 100))
+    if staleness := summary["staleness"]:
+        median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         rows += [("staleness, mean", f"{staleness['mean']:.3g}")]
-        rows += [("staleness, median, 95th percentile, maximum", f"{median:,}, {high:,}, {most:,}")]
-    distance = known["objective_tv"]
+        rows += [("staleness, median, 95th percentile, maximum", f"{median:,}, {high:,}, {maximum:,}")]
+    distance = summary["objective_tv"]
     value = "unknown: the weights depend on the updates' values" if distance is None else f"{distance:.3g}"
     return [*rows, ("distance from the target objective", value)]
 
 
 def list_clients_by_speed(
-    found: ArrivalStatistics, target: Vector, effective: Vector | None, most: int = 10
+    stats: ArrivalStatistics, target: Vector, effective: Vector | None, max_rows: int = 10
 ) -> list[tuple[str, ...]]:
-    """Return rows (clients, seconds per update, updates, target weight, effective weight), the fastest clients first.
+    """Return table rows with the update counts and weights of the clients, fastest clients first.
 
-    A population of more than `most` clients is divided into that many groups. Clients never seen have their own row.
+    The columns are: clients, seconds per update, updates, target weight and effective weight. If there are more than
+    `max_rows` clients, they are divided into that many groups. Clients that sent no update get a separate row.
     """
-    seen, unseen = np.flatnonzero(found.arrivals), np.flatnonzero(found.arrivals == 0)
-    ranked = seen[np.argsort(found.busy_s[seen] / found.arrivals[seen], kind="stable")]
-    groups = [group for group in (*np.array_split(ranked, most), unseen) if len(group)]
+    seen, unseen = np.flatnonzero(stats.arrivals), np.flatnonzero(stats.arrivals == 0)
+    ranked = seen[np.argsort(stats.busy_s[seen] / stats.arrivals[seen], kind="stable")]
+    groups = [group for group in (*np.array_split(ranked, max_rows), unseen) if len(group)]
     return [
         (
             f"client {group[0]}" if len(group) == 1 else f"{len(group):,} clients",
-            f"{found.busy_s[group].sum() / count:.3g}" if (count := found.arrivals[group].sum()) else "never seen",
+            f"{stats.busy_s[group].sum() / count:.3g}" if (count := stats.arrivals[group].sum()) else "never seen",
             f"{count:,}",
             f"{target[group].sum():.4f}",
             "-" if effective is None else f"{effective[group].sum():.4f}",
@@ -127,7 +131,7 @@ def list_clients_by_speed(
 
 
 def bin_staleness(histogram: Ids) -> list[tuple[str, float]]:
-    """Return the shares of the updates in the bins 0, 1, 2-3, 4-7 and so on.
+    """Group a staleness histogram into the bins 0, 1, 2-3, 4-7, ..., and return each bin's share of the updates.
 
     >>> bin_staleness(np.array([1, 0, 2, 1]))
     [('0', 0.25), ('1', 0.0), ('2-3', 0.75)]

@@ -1,4 +1,4 @@
-"""Time-varying participation probabilities, `modulate: {kind: ...}`. Each kind is one file."""
+"""Participation probabilities that vary over time (`participation.modulate`). Each pattern has its own module."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedsim.participation.modulations.config import Modulation
 
 @cache
 def catalogue() -> dict[str, type[Modulation]]:
-    """Return every modulation by name.
+    """Return the config classes of the built-in patterns for `participation.modulate`, by name.
 
     >>> sorted(catalogue())
     ['interleaved', 'sine', 'staircase']
@@ -21,4 +21,4 @@ def catalogue() -> dict[str, type[Modulation]]:
 
 
 AnyModulation = Annotated[Modulation, OneOf("kind", catalogue)]
-"""The type of the key `modulate`, chosen by its kind."""
+"""The type of `participation.modulate`: any subclass of `Modulation`, selected by its `kind`."""

@@ -1,4 +1,4 @@
-"""The base class of `modulate:`, and the process that applies a modulation."""
+"""The base class for time-varying participation probabilities, and the process that applies them."""
 
 from __future__ import annotations
 
@@ -16,53 +16,54 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import digest, uniforms
 from fedsim.participation import rhythm
 
-UNKNOWN = "compares p_i(t) with its cutoff, but this process has no known p_i; use sine or staircase"
+UNKNOWN = "needs known participation probabilities p_i, but this process has none; use sine or staircase"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Modulation(ABC):
-    """Turns each client's probability p_i into a periodic p_i(t) of the round t. A subclass sets `kind` to its name."""
+    """Base class for patterns that vary the clients' participation probabilities periodically over the rounds.
+
+    A subclass sets `kind` to its name in a scenario.
+    """
 
     kind: str
-    """The name of this modulation."""
+    """The name that selects this pattern of time-varying participation in a scenario."""
     period: Annotated[int, Ge(3), Le(10**6)] = 20
-    """Rounds after which the modulation repeats."""
+    """The number of rounds after which the participation probabilities repeat."""
 
     @abstractmethod
     def factor(self, round: int) -> float:
-        """Return the factor, in (0, 1], that multiplies the probabilities in a round (1-based)."""
+        """Return the factor in (0, 1] that multiplies the participation probabilities in a round (counted from 1)."""
 
     def kept(self, probabilities: Vector | None, round: int) -> Any:
-        """Return the probability p_i(t) / p_i of keeping a client in a round: one number for all clients, or (N,)."""
+        """Return the probability that an available client stays in a round's cohort: one number, or one per client."""
         return self.factor(round)
 
     @property
     def needs_probabilities(self) -> bool:
-        """Whether this modulation works only with a process whose p_i are known."""
+        """Whether this modulation can be applied only if the clients' participation probabilities are known."""
         return False
 
     def known(self, probabilities: Vector) -> Vector:
-        """Return each client's mean participation probability over one period (N,)."""
+        """Return each client's participation probability after modulation, averaged over one period."""
         return np.asarray(probabilities * np.mean([self.factor(t) for t in range(1, self.period + 1)]))
 
-    def unfit(self, own: Vector | None) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the p_i are needed but unknown, or if a client could never take part."""
-        if own is None and self.needs_probabilities:
+    def unfit(self, probabilities: Vector | None) -> Iterator[tuple[str, str]]:
+        """Yield (key, error message) if required probabilities are unknown, or a client could never take part."""
+        if probabilities is None and self.needs_probabilities:
             yield "modulate.kind", f"{self.kind} {UNKNOWN}"
-        never = np.zeros(0, np.int64) if own is None else np.flatnonzero(self.known(own) == 0)
-        if own is not None and never.size:
-            yield (
-                "modulate.cutoff",
-                f"client {never[0]} (p = {own[never[0]]:g}) stays below the cutoff in every round, and {len(never)} "
-                f"of {len(own)} clients could never participate; lower the cutoff, or raise the probabilities",
-            )
+        never = np.zeros(0, np.int64) if probabilities is None else np.flatnonzero(self.known(probabilities) == 0)
+        if probabilities is not None and never.size:
+            example = f"client {never[0]} (p = {probabilities[never[0]]:g}) stays below the cutoff in every round"
+            total = f"{len(never)} of {len(probabilities)} clients could never participate"
+            yield "modulate.cutoff", f"{example}, and {total}; lower the cutoff, or raise the probabilities"
 
     def over(self, process: Process, world: World) -> ModulatedProcess:
-        """Return a process with its probabilities modulated.
+        """Wrap a participation process so that its participation probabilities vary over time.
 
         Raises
         ------
-        ScenarioError : the p_i are needed but unknown, or a client could never take part.
+        ScenarioError : the participation probabilities are needed but unknown, or a client could never take part.
         """
         for key, message in self.unfit(process.probabilities):
             raise ScenarioError(f"participation.{key}: {message}")
@@ -71,9 +72,10 @@ class Modulation(ABC):
 
 @dataclass(frozen=True, eq=False)
 class ModulatedProcess:
-    """Keeps each client of the inner process with probability p_i(t) / p_i <= 1, by an independent draw.
+    """Makes participation vary over time by dropping clients at random from the cohorts of another process.
 
-    So P(i in S_t) = p_i(t) for any inner process, and independent clients stay independent.
+    If client i should have the probability p_i(t) <= p_i in round t, it is kept with probability p_i(t) / p_i. This
+    works for any wrapped process, and independent clients stay independent.
     """
 
     seed: int
@@ -82,17 +84,19 @@ class ModulatedProcess:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
-        """Return the clients of the inner cohort that are kept in this round."""
-        there = self.inner.cohort(round)
-        kept = self.modulation.kept(self._base_probabilities, round)
-        # Keyed by client id, so that a draw does not depend on the other available clients.
-        numbers = uniforms(digest(self.seed, "participation.modulate", round), there)
-        there = there[numbers < (kept if np.ndim(kept) == 0 else kept[there])]
-        return np.asarray(there, np.int64)
+        """Return the IDs of a round's available clients, after the modulation has dropped some at random."""
+        available = self.inner.cohort(round)
+        keep_probability = self.modulation.kept(self._base_probabilities, round)
+        # Each draw is derived from the client's ID, so that it does not depend on the other available clients.
+        numbers = uniforms(digest(self.seed, "participation.modulate", round), available)
+        available = available[
+            numbers < (keep_probability if np.ndim(keep_probability) == 0 else keep_probability[available])
+        ]
+        return np.asarray(available, np.int64)
 
     @cached_property
     def _base_probabilities(self) -> Vector | None:
@@ -104,19 +108,19 @@ class ModulatedProcess:
         return rhythm.compute_common_period([rhythm.get_period(self.inner), self.modulation.period])
 
     def expected(self, round: int) -> Vector | None:
-        """Return each client's probability in a round (N,), or None if the inner process does not provide it."""
-        own = rhythm.get_round_probabilities(self.inner, round)
-        return None if own is None else np.asarray(own * self.modulation.kept(self._base_probabilities, round))
+        """Return each client's participation probability in one round, or None if it is unknown."""
+        base = rhythm.get_round_probabilities(self.inner, round)
+        return None if base is None else np.asarray(base * self.modulation.kept(self._base_probabilities, round))
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The mean of p_i(t) (N,), or None if the inner process does not know its p_i.
+        """Each client's participation probability averaged over all rounds, or None if it is unknown.
 
-        If the inner process is periodic too, the mean is computed round by round, because the two can be correlated. It
-        is None if that would take too long, or if the inner p_i(t) are unknown.
+        If the wrapped process is periodic too, the mean is computed round by round, because the two can be correlated.
+        The result is None if that would take too long, or if the probabilities of single rounds are unknown.
         """
         if self._base_probabilities is None:
             return None
-        closed = self.modulation.known(self._base_probabilities)
-        apart = rhythm.are_periods_independent([rhythm.get_period(self.inner), self.modulation.period])
-        return closed if apart else rhythm.compute_mean_probabilities(self, closed)
+        closed_form = self.modulation.known(self._base_probabilities)
+        independent = rhythm.are_periods_independent([rhythm.get_period(self.inner), self.modulation.period])
+        return closed_form if independent else rhythm.compute_mean_probabilities(self, closed_form)

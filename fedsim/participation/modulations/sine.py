@@ -1,4 +1,4 @@
-"""Sinusoidal participation probabilities."""
+"""Participation probabilities that vary over the rounds like a sine wave."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ class Sine(Modulation):
 
     kind: Literal["sine"] = "sine"
     amplitude: Annotated[float, Gt(0), Le(0.5)] = 0.3
-    """The amplitude of the sine, as a fraction of p_i."""
+    """The amplitude of the sine wave, as a fraction of each client's participation probability."""
 
     def factor(self, round: int) -> float:
-        """Return amplitude sin(2 pi t / period) + 1 - amplitude."""
+        """Return the sinusoidal factor that multiplies the participation probabilities in a round."""
         # Take the modulus first, so that every period gives bitwise identical factors.
         return 1.0 - self.amplitude * (1.0 - sin(2 * pi * (round % self.period) / self.period))
 
     def known(self, probabilities: Vector) -> Vector:
-        """Return each client's mean probability over one period, p_i (1 - amplitude), with shape (N,)."""
+        """Return each client's participation probability averaged over a period: (1 - amplitude) times its peak."""
         return probabilities * (1.0 - self.amplitude)

@@ -12,7 +12,7 @@ from fedsim.participation.modulations.config import Modulation
 
 @dataclass(frozen=True, kw_only=True)
 class Staircase(Modulation):
-    """Each client's probability is p_i in the first half of each period, and low * p_i in the second half.
+    """Participation probabilities are unchanged in the first half of each period, and lower in the second half.
 
     If the period is odd, its middle round belongs to the first half.
 
@@ -24,8 +24,8 @@ class Staircase(Modulation):
 
     kind: Literal["staircase"] = "staircase"
     low: Annotated[float, Gt(0), Le(1)] = 0.4
-    """The factor that multiplies p_i in the second half of each period."""
+    """The factor that multiplies the participation probabilities in the second half of each period."""
 
     def factor(self, round: int) -> float:
-        """Return 1 in the first half of a period, low in the second."""
+        """Return the factor for the participation probabilities: 1 in the first half of a period, and then `low`."""
         return 1.0 if 2 * ((round - 1) % self.period) < self.period else self.low

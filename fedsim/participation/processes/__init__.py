@@ -1,4 +1,4 @@
-"""The built-in participation processes. Each is one file, discovered automatically."""
+"""The built-in participation processes. fedsim finds each one automatically in its own module."""
 
 from __future__ import annotations
 
@@ -13,9 +13,19 @@ from fedsim.participation.plugin import EXTENSION_POINT
 
 @cache
 def catalogue() -> dict[str, type[Participation]]:
-    """Return every process by its name in `participation: {kind: ...}`."""
+    """Return the built-in participation processes.
+
+    Returns
+    -------
+    The config class of each process, by the name that selects it under `participation.kind`.
+
+    Examples
+    --------
+    >>> catalogue()["uniform"](size=10).size
+    10
+    """
     return discover(__name__, __path__, "kind")
 
 
 AnyParticipation = Annotated[Participation, OneOf("kind", catalogue, EXTENSION_POINT)]
-"""The type of the section `participation:`: any process, chosen by its kind."""
+"""The type of the `participation:` section: any built-in or user-defined process, selected by its `kind`."""

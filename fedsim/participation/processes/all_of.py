@@ -1,4 +1,4 @@
-"""The intersection of several participation processes."""
+"""Combine participation processes so that a client takes part only if all of them include it."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from fedsim.participation.processes import AnyParticipation
 
 @dataclass(frozen=True)
 class AllOfProcess:
-    """The intersection of the cohorts of independent processes."""
+    """A participation process that includes a client only if each of several independent processes includes it."""
 
     num_clients: int
     parts: tuple[Process, ...]
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids that are in every part's cohort."""
+        """Return the IDs of the clients that all combined processes include in a round."""
         present = np.ones(self.num_clients, bool)
         for part in self.parts:
-            there = np.zeros(self.num_clients, bool)
-            there[part.cohort(round)] = True
-            present &= there
+            included = np.zeros(self.num_clients, bool)
+            included[part.cohort(round)] = True
+            present &= included
         return np.flatnonzero(present).astype(np.int64)
 
     @property
@@ -39,27 +39,27 @@ class AllOfProcess:
         return rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts])
 
     def expected(self, round: int) -> Vector | None:
-        """Return the product of the processes' probabilities in a round (N,), or None if one of them is unknown."""
-        return _multiply_shares([rhythm.get_round_probabilities(part, round) for part in self.parts])
+        """Return each client's participation probability in one round, or None if it is unknown."""
+        return _multiply_if_known([rhythm.get_round_probabilities(part, round) for part in self.parts])
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The product of the parts' probabilities (N,), or None if one of them is unknown.
+        """Each client's participation probability: the product over the combined processes, or None if unknown.
 
-        For periodic parts whose periods are not coprime, the rounds in which they overlap are counted instead. The
-        result is None if counting would take too long.
+        If periodic processes have periods that are not coprime, the rounds in which they overlap are counted instead.
+        The result is None if counting would take too long.
         """
         if rhythm.are_periods_independent([rhythm.get_period(part) for part in self.parts]):
-            return _multiply_shares([part.probabilities for part in self.parts])
-        moving = tuple(part for part in self.parts if rhythm.get_period(part) != 1)
-        closed = _multiply_shares([part.probabilities for part in moving])
-        steady = [part.probabilities for part in self.parts if rhythm.get_period(part) == 1]
-        return _multiply_shares(
-            [rhythm.compute_mean_probabilities(AllOfProcess(self.num_clients, moving), closed), *steady]
+            return _multiply_if_known([part.probabilities for part in self.parts])
+        varying = tuple(part for part in self.parts if rhythm.get_period(part) != 1)
+        closed_form = _multiply_if_known([part.probabilities for part in varying])
+        constant = [part.probabilities for part in self.parts if rhythm.get_period(part) == 1]
+        return _multiply_if_known(
+            [rhythm.compute_mean_probabilities(AllOfProcess(self.num_clients, varying), closed_form), *constant]
         )
 
 
-def _multiply_shares(shares: list[Vector | None]) -> Vector | None:
+def _multiply_if_known(shares: list[Vector | None]) -> Vector | None:
     known = [share for share in shares if share is not None]
     return reduce(np.multiply, known) if len(known) == len(shares) else None
 
@@ -68,37 +68,39 @@ def _multiply_shares(shares: list[Vector | None]) -> Vector | None:
 class AllOf(Participation):
     """A client takes part in a round only if each of several independent processes includes it.
 
-    p_i is the product of the parts' probabilities. For several periodic parts, such as `cyclic` or modulated processes,
-    p_i is counted over their common period.
+    A client's participation probability is the product of its probabilities in these processes. If several of them are
+    periodic, such as `cyclic` or modulated processes, it is counted over their common period.
     """
 
     kind: Literal["all_of"] = "all_of"
     processes: Annotated[tuple[AnyParticipation, ...], MinLen(1)]
-    """The processes, each over all clients."""
+    """The participation processes to combine. Each one covers all clients."""
 
     def bare(self, world: World) -> AllOfProcess:
-        """Build the process."""
+        """Build the process that intersects the cohorts of the listed participation processes."""
         self.check(world)
         parts = (config.process(inner) for config, inner in zip(self.processes, self.inner(world), strict=True))
         return AllOfProcess(world.num_clients, tuple(parts))
 
     def inner(self, world: World) -> list[World]:
-        """Return each part's `World`: the same clients with a different seed."""
+        """Return the environment for each combined process. All have the same clients, but different seeds."""
         return [build_part_world(world, k) for k in range(len(self.processes))]
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid options of the parts."""
+        """Yield (key, error message) for invalid options of the combined participation processes."""
         if not self.processes:
             yield "processes", "needs at least one process"
         for k, config in enumerate(self.processes):
             yield from prefix_problems(f"processes.{k}", config.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for parts that do not fit the clients."""
+        """Yield (key, error message) for combined processes whose options conflict with the number of clients."""
         for k, config in enumerate(self.processes):
             yield from prefix_problems(f"processes.{k}", config.misfits(world))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why one part is always empty, which makes the intersection empty too."""
-        why = (part.nobody_comes(inner, rounds) for part, inner in zip(self.processes, self.inner(world), strict=True))
-        return next((text for text in why if text is not None), None)
+        """Return a reason if one of the combined processes never includes any client, and None otherwise."""
+        reasons = (
+            part.nobody_comes(inner, rounds) for part, inner in zip(self.processes, self.inner(world), strict=True)
+        )
+        return next((reason for reason in reasons if reason is not None), None)

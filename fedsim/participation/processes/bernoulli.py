@@ -23,7 +23,10 @@ from fedsim.participation.distributions import (
 
 @dataclass(frozen=True, eq=False)
 class BernoulliProcess:
-    """Client i takes part with probability p_i, independently in each round. A larger p_i only adds rounds for it."""
+    """Samples each client independently in each round, with the client's own participation probability.
+
+    With the same seed, a client with a higher probability takes part in the same rounds and in some more.
+    """
 
     seed: int
     probabilities: Vector
@@ -31,16 +34,16 @@ class BernoulliProcess:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return len(self.probabilities)
 
     @cached_property
     def thresholds(self) -> BernoulliThresholds:
-        """The p_i as thresholds for the random draws."""
+        """The participation probabilities, converted to thresholds for fast comparison with random numbers."""
         return BernoulliThresholds.from_probabilities(self.probabilities)
 
     def cohort(self, round: int) -> Ids:
-        """Return the clients whose draw in this round is below their p_i."""
+        """Return the IDs of a round's participants, chosen by one independent Bernoulli draw per client."""
         draws = draw_round_uniforms(self.seed, "participation.bernoulli", round, len(self.probabilities))
         return np.flatnonzero(draws.below(self.thresholds)).astype(np.int64)
 
@@ -51,17 +54,18 @@ class Bernoulli(Participation):
 
     kind: Literal["bernoulli"] = "bernoulli"
     probabilities: Probabilities
-    """p_i: a number in (0, 1], a list with one entry per client, or a distribution (`law:`)."""
+    """The probability that a client takes part in a round: a number in (0, 1], a list with one entry per client, or a
+    distribution (`law:`)."""
 
     def bare(self, world: World) -> BernoulliProcess:
-        """Build the process."""
+        """Build the process that samples each client independently in each round."""
         self.check(world)
         return BernoulliProcess(world.seed, resolve(self.probabilities, world))
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for probabilities outside (0, 1]."""
+        """Yield (key, error message) for participation probabilities outside (0, 1]."""
         yield from check_probabilities(self.probabilities)
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a list of the wrong length."""
+        """Yield (key, error message) if a list of probabilities does not have one entry per client."""
         yield from check_probabilities_for_clients(self.probabilities, world)

@@ -25,9 +25,9 @@ from fedsim.participation.distributions import (
 
 @dataclass(frozen=True, eq=False)
 class CyclicProcess:
-    """Each client i is available for on_i consecutive rounds per period, starting at its own offset.
+    """Makes each client available during a fixed window of consecutive rounds in every period.
 
-    It is available in round r if and only if (r - 1 - offset_i) mod period < on_i.
+    A client is available in round r if and only if (r - 1 - window start) mod period < window length.
     """
 
     period: int
@@ -36,7 +36,7 @@ class CyclicProcess:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return len(self.on)
 
     def cohort(self, round: int) -> Ids:
@@ -46,61 +46,63 @@ class CyclicProcess:
         return np.flatnonzero(((since >= 0) & (since < self.on)) | (since + self.period < self.on)).astype(np.int64)
 
     def expected(self, round: int) -> Vector:
-        """Return 1 for the available clients and 0 for the others (N,)."""
+        """Return each client's participation probability in one round: 1 if it is available, and 0 otherwise."""
         return rhythm.cohort_to_probabilities(self.cohort(round), self.num_clients)
 
     @property
     def probabilities(self) -> Vector:
-        """The exact share of rounds in which each client is available (N,)."""
+        """The exact fraction of rounds in which each client is available."""
         return self.on / self.period
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cyclic(Participation):
-    """Each client is available for on = max(1, round(period * p_i)) consecutive rounds in every period.
+    """Each client is available for a fixed window of consecutive rounds in every period, like day and night.
 
-    `phase` sets where each client's window starts:
+    A client with probability p has a window of max(1, round(period * p)) rounds. `phase` sets where the window starts:
 
     - `uniform`: anywhere in the period.
     - `inactive` (as in FedAU's code): the window never covers the last round of a period. That round is empty, except
       for clients that are always available.
-    - `turns` (as in the code of Crawshaw and Liu, NeurIPS 2024): K = period // on groups take turns. Client i of N is
-      in group floor(i K / N). When round 1 starts, a random 0..on-1 rounds of the first window have passed.
+    - `turns` (as in the code of Crawshaw and Liu, NeurIPS 2024): K = period // window groups take turns. Client i of N
+      is in group floor(i K / N). When round 1 starts, a random number of rounds of the first window have passed.
     """
 
     kind: Literal["cyclic"] = "cyclic"
     probabilities: Probabilities
-    """p_i: a number in (0, 1], a list with one entry per client, or a distribution; rounded to whole rounds."""
+    """The fraction of each period in which a client is available: a number in (0, 1], a list with one entry per client,
+    or a distribution (`law:`). It is rounded to whole rounds."""
     period: Annotated[int, Ge(1), Le(10**9)] = 100
-    """The length of the cycle in rounds."""
+    """The length of the availability cycle, in rounds."""
     phase: Literal["uniform", "inactive", "turns"] = "uniform"
-    """Where a client's window starts: uniformly in 0..period-1, in 0..period-on-1, or after the previous group's."""
+    """Where each client's window of availability starts: anywhere in the period (`uniform`), so that it ends before the
+    period's last round (`inactive`), or right after the previous group's window (`turns`)."""
 
     def bare(self, world: World) -> CyclicProcess:
-        """Build the process."""
+        """Draw the start of each client's window of availability, and build the periodic process."""
         self.check(world)
-        on = np.maximum(1, np.rint(self.period * resolve(self.probabilities, world))).astype(np.int32)
+        window = np.maximum(1, np.rint(self.period * resolve(self.probabilities, world))).astype(np.int32)
         if self.phase == "turns":
-            return CyclicProcess(self.period, on, self._compute_window_starts(int(on[0]), world))
-        places = np.full_like(on, self.period) if self.phase == "uniform" else self.period - on
-        offset = np.floor(stream(world.seed, "participation.cyclic").random(world.num_clients) * places)
-        return CyclicProcess(self.period, on, offset.astype(np.int32))
+            return CyclicProcess(self.period, window, self._compute_window_starts(int(window[0]), world))
+        num_starts = np.full_like(window, self.period) if self.phase == "uniform" else self.period - window
+        offset = np.floor(stream(world.seed, "participation.cyclic").random(world.num_clients) * num_starts)
+        return CyclicProcess(self.period, window, offset.astype(np.int32))
 
-    def _compute_window_starts(self, on: int, world: World) -> npt.NDArray[np.int32]:
-        """Return the start of each client's window (N,) when groups take turns."""
-        groups = np.arange(world.num_clients) * (self.period // on) // world.num_clients
-        passed = int(stream(world.seed, "participation.cyclic").random() * on)
-        return ((groups * on - passed) % self.period).astype(np.int32)
+    def _compute_window_starts(self, window: int, world: World) -> npt.NDArray[np.int32]:
+        """Return the first round of each client's window of availability when groups of clients take turns."""
+        groups = np.arange(world.num_clients) * (self.period // window) // world.num_clients
+        passed = int(stream(world.seed, "participation.cyclic").random() * window)
+        return ((groups * window - passed) % self.period).astype(np.int32)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for probabilities outside (0, 1]."""
+        """Yield (key, error message) for probabilities outside (0, 1], or unequal ones with `phase: turns`."""
         yield from check_probabilities(self.probabilities)
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
             yield (
                 "phase",
-                "turns must have equal length: give one probability for all clients, not a list or a distribution",
+                "`turns` needs windows of equal length; give one probability, not a list or a distribution",
             )
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a list of the wrong length."""
+        """Yield (key, error message) if a list of probabilities does not have one entry per client."""
         yield from check_probabilities_for_clients(self.probabilities, world)

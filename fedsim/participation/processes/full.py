@@ -1,4 +1,4 @@
-"""Full participation."""
+"""Full participation: every client takes part in every round."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from fedsim.participation.config import Participation
 
 @dataclass(frozen=True)
 class FullProcess:
-    """All clients in every round."""
+    """A participation process that includes all clients in every round."""
 
     num_clients: int
     period: ClassVar[int] = 1
 
     def cohort(self, round: int) -> Ids:
-        """Return all ids."""
+        """Return the IDs of all clients."""
         return np.arange(self.num_clients, dtype=np.int64)
 
     @property
     def probabilities(self) -> Vector:
-        """Each client's participation probability, which is 1, with shape (N,)."""
+        """Each client's participation probability, which is always 1."""
         return np.ones(self.num_clients)
 
 
@@ -36,5 +36,5 @@ class Full(Participation):
     kind: Literal["full"] = "full"
 
     def bare(self, world: World) -> FullProcess:
-        """Build the process."""
+        """Build the process that includes all clients in every round."""
         return FullProcess(world.num_clients)

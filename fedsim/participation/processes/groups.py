@@ -19,31 +19,35 @@ from fedsim.participation.processes import AnyParticipation
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """One group of clients: its size, its process, and the rounds in which it exists.
+    """A group of clients with its own participation process, which can join the run late or leave it early.
 
     Groups get consecutive client ids in the order in which they are listed. A group's process numbers its clients from
     0, so a list of probabilities or a schedule refers to the group's own clients.
     """
 
     process: AnyParticipation
-    """The process of the group's clients."""
+    """The participation process of the clients in this group."""
     share: Annotated[float, Gt(0), Le(1)] | None = None
-    """The fraction of all clients. Give `share` or `size`; one group may give neither and gets the rest."""
+    """The fraction of all clients that belong to this group. Give `share` or `size`. One group may omit both, and then
+    gets the remaining clients."""
     size: Annotated[int, Ge(1)] | None = None
-    """Number of clients."""
+    """The number of clients in this group."""
     joins_at: Annotated[int, Ge(1)] = 1
-    """First round in which the group exists."""
+    """The first round in which this group's clients can take part."""
     leaves_at: Annotated[int, Ge(1)] | None = None
-    """The first round in which the group no longer exists; null means that it never leaves."""
+    """The first round in which this group's clients no longer take part. With null, they never leave."""
 
     def exists(self, round: int) -> bool:
-        """Return whether the group has joined and not left."""
+        """Return whether this group of clients has already joined the run in a round, and has not left yet."""
         return self.joins_at <= round and (self.leaves_at is None or round < self.leaves_at)
 
 
 @dataclass(frozen=True)
 class GroupsProcess:
-    """The union of the groups' cohorts; group k has the ids starts[k] .. starts[k + 1] - 1."""
+    """Combines the participants of several groups of clients, each of which has its own participation process.
+
+    Group k has the client IDs from starts[k] to starts[k + 1] - 1.
+    """
 
     groups: tuple[Group, ...]
     parts: tuple[Process, ...]
@@ -51,41 +55,34 @@ class GroupsProcess:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return self.starts[-1]
 
     def cohort(self, round: int) -> Ids:
-        """Return the participants of all groups that exist in this round."""
-        places = zip(self.groups, self.parts, self.starts[:-1], strict=True)
-        found = [start + part.cohort(round) for group, part, start in places if group.exists(round)]
+        """Return the IDs of a round's participants, from all client groups that have joined and not left."""
+        groups = zip(self.groups, self.parts, self.starts[:-1], strict=True)
+        cohorts = [start + part.cohort(round) for group, part, start in groups if group.exists(round)]
         # The list is empty before any group has joined.
-        return np.concatenate([np.zeros(0, np.int64), *found])
+        return np.concatenate([np.zeros(0, np.int64), *cohorts])
 
     @property
-    def _all_groups_are_permanent(self) -> bool:
+    def _is_permanent(self) -> bool:
         return all(group.joins_at == 1 and group.leaves_at is None for group in self.groups)
 
     @property
     def period(self) -> int | None:
-        """The common period of all groups in rounds. None if one is unknown, or if a group joins late or leaves."""
-        return (
-            rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts])
-            if self._all_groups_are_permanent
-            else None
-        )
+        """The number of rounds after which all groups repeat. None if unknown, or if a group joins late or leaves."""
+        periods = [rhythm.get_period(part) for part in self.parts]
+        return rhythm.compute_common_period(periods) if self._is_permanent else None
 
     def expected(self, round: int) -> Vector | None:
-        """Return each client's probability in a round (N,), or None if a group's process does not provide it."""
+        """Return each client's participation probability in one round, or None if it is unknown for a group."""
         return _concatenate_if_known([rhythm.get_round_probabilities(part, round) for part in self.parts])
 
     @property
     def probabilities(self) -> Vector | None:
-        """Each client's probability (N,). None if it is unknown for a group, or if a group joins late or leaves."""
-        return (
-            _concatenate_if_known([part.probabilities for part in self.parts])
-            if self._all_groups_are_permanent
-            else None
-        )
+        """Each client's participation probability. None if it is unknown, or if a group joins late or leaves."""
+        return _concatenate_if_known([part.probabilities for part in self.parts]) if self._is_permanent else None
 
 
 def _concatenate_if_known(parts: list[Vector | None]) -> Vector | None:
@@ -95,7 +92,7 @@ def _concatenate_if_known(parts: list[Vector | None]) -> Vector | None:
 
 @dataclass(frozen=True, kw_only=True)
 class Groups(Participation):
-    """The clients are split into groups, each with its own process and its own rounds of joining and leaving.
+    """The clients are split into groups, each with its own participation process and times to join and leave.
 
     Give the groups by share or by size; one group may give neither and gets the rest. With shares, the boundaries are
     at round(N * cumulative share). Rounds are counted from the start of the run for every group.
@@ -103,17 +100,17 @@ class Groups(Participation):
 
     kind: Literal["groups"] = "groups"
     groups: Annotated[tuple[Group, ...], MinLen(1)]
-    """The groups in the order of their clients' ids."""
+    """The groups of clients. The first group gets the lowest client IDs."""
 
     def bare(self, world: World) -> GroupsProcess:
-        """Build the process."""
+        """Build each group's participation process, and combine them into one process for all clients."""
         self.check(world)
         starts = self.starts(world.num_clients)
         parts = tuple(group.process.process(inner) for group, inner in zip(self.groups, self.inner(world), strict=True))
         return GroupsProcess(self.groups, parts, starts)
 
     def starts(self, num_clients: int) -> tuple[int, ...]:
-        """Return the first id of each group, and N.
+        """Return the first client ID of each group, followed by the total number of clients.
 
         >>> from fedsim.participation.processes.full import Full
         >>> Groups(groups=(Group(share=0.25, process=Full()), Group(process=Full()))).starts(10)
@@ -121,14 +118,14 @@ class Groups(Participation):
         """
         by_size = any(group.size is not None for group in self.groups)
         parts = [group.size if by_size else group.share for group in self.groups]
-        given: list[float] = [part for part in parts if part is not None]
-        rest = max((num_clients if by_size else 1.0) - fsum(given), 0.0)
+        explicit: list[float] = [part for part in parts if part is not None]
+        rest = max((num_clients if by_size else 1.0) - fsum(explicit), 0.0)
         ends = np.cumsum([rest if part is None else part for part in parts])
         bounds = np.rint(ends if by_size else ends * num_clients).astype(int).tolist()
         return (0, *bounds)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for groups that do not add up, and for what is wrong in their processes."""
+        """Yield (key, error message) for group shares that do not add up to 1, and for invalid group options."""
         if not self.groups:
             yield "groups", "needs at least one group"
         open_groups = [k for k, group in enumerate(self.groups) if group.share is None and group.size is None]
@@ -146,7 +143,7 @@ class Groups(Participation):
             yield from prefix_problems(f"groups.{k}.process", group.process.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the sizes do not add up to N, a group is empty, or a process does not fit."""
+        """Yield (key, error message) if the groups and their processes do not match the number of clients."""
         if any(True for _ in self.problems()):
             return
         starts = self.starts(world.num_clients)
@@ -163,15 +160,15 @@ class Groups(Participation):
             yield from prefix_problems(f"groups.{k}.process", group.process.misfits(self.inner(world)[k]))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why all groups are empty: they join after the last round, or their processes are always empty."""
+        """Return a reason if no group ever has a participant, for example because all groups join too late."""
         late = [group.joins_at for group in self.groups if group.joins_at > rounds]
         if len(late) == len(self.groups):
             return f"the first group joins in round {min(late)}, after the last round {rounds}: lower joins_at"
-        places = zip(self.groups, self.inner(world), strict=True)
-        why = [group.process.nobody_comes(inner, rounds) for group, inner in places if group.joins_at <= rounds]
-        return None if None in why else why[0]
+        pairs = zip(self.groups, self.inner(world), strict=True)
+        reasons = [group.process.nobody_comes(inner, rounds) for group, inner in pairs if group.joins_at <= rounds]
+        return None if None in reasons else reasons[0]
 
     def inner(self, world: World) -> list[World]:
-        """Return the `World` (seed and clients) in which each group's process is built."""
+        """Return the environment (seed and clients) for each group's participation process."""
         starts = self.starts(world.num_clients)
         return [build_part_world(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))]

@@ -14,15 +14,15 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, digest, draw_round_uniforms, uniforms
 from fedsim.participation.config import Participation
 
-_BEFORE = 2**40  # makes the rounds before round 1, whose outages may still last, non-negative
+_ROUND_OFFSET = 2**40  # Outages can begin before round 1, but random keys must not be negative.
 
 
 @dataclass(frozen=True)
 class OutageProcess:
-    """A client is away in round r if an outage that affects it began in rounds r - duration + 1 .. r.
+    """Simulates random outages, each of which makes a random group of clients unavailable for `duration` rounds.
 
-    Only these rounds matter, so any round can be computed directly. Outages that began before round 1 count too, which
-    makes the process stationary.
+    Only the last `duration` rounds matter, so any round can be computed directly. Outages that began before round 1
+    count too, which makes the process stationary.
     """
 
     seed: int
@@ -33,19 +33,21 @@ class OutageProcess:
     period: ClassVar[int] = 1
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids that no outage hits."""
+        """Return the IDs of the clients that are not affected by any outage in a round."""
         starts = np.arange(round - self.duration + 1, round + 1)
-        begins = uniforms(digest(self.seed, "participation.outage"), starts + _BEFORE) < self.rate
-        there = np.ones(self.num_clients, bool)
+        begins = uniforms(digest(self.seed, "participation.outage"), starts + _ROUND_OFFSET) < self.rate
+        available = np.ones(self.num_clients, bool)
         hit = BernoulliThresholds.from_probabilities(self.share)
         for start in starts[begins].tolist():
-            # Keyed by the outage's first round, so that the same clients stay away until it ends.
-            there &= ~draw_round_uniforms(self.seed, "participation.outage.group", start, self.num_clients).below(hit)
-        return np.flatnonzero(there).astype(np.int64)
+            # The draw depends on the outage's first round, so that the same clients stay away until it ends.
+            available &= ~draw_round_uniforms(self.seed, "participation.outage.group", start, self.num_clients).below(
+                hit
+            )
+        return np.flatnonzero(available).astype(np.int64)
 
     @property
     def probabilities(self) -> Vector:
-        """The probability that each client is available (N,), which is (1 - rate * share)**duration."""
+        """The probability that each client is available in a round, which is (1 - rate * share)**duration."""
         return np.full(self.num_clients, (1.0 - self.rate * self.share) ** self.duration)
 
 
@@ -60,18 +62,18 @@ class Outage(Participation):
 
     kind: Literal["outage"] = "outage"
     rate: Annotated[float, Gt(0), Le(1)] = 0.02
-    """Probability that an outage begins in a round."""
+    """The probability that a new outage begins in a round."""
     duration: Annotated[int, Ge(1)] = 10
-    """Rounds that an outage lasts, the first included."""
+    """The number of rounds that an outage lasts, including the round in which it begins."""
     share: Annotated[float, Gt(0), Le(1)] = 0.2
-    """Expected share of the clients that one outage hits."""
+    """The expected fraction of the clients that one outage affects."""
 
     def bare(self, world: World) -> OutageProcess:
-        """Build the process."""
+        """Build the process that simulates random outages of groups of clients."""
         self.check(world)
         return OutageProcess(world.seed, world.num_clients, self.rate, self.duration, self.share)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if no client could ever take part."""
+        """Yield (key, error message) if the outages would prevent all clients from ever taking part."""
         if self.rate * self.share >= 1:
             yield "rate", "with rate 1 and share 1 no client could ever participate; lower one of them"

@@ -1,4 +1,4 @@
-"""An explicit schedule: cohorts listed in the scenario, or saved by `fedsim schedule`."""
+"""Replay a fixed list of participants for each round, from the scenario or from a file of `fedsim schedule`."""
 
 from __future__ import annotations
 
@@ -18,46 +18,47 @@ from fedsim.participation.schedules.file import SavedSchedule, read_schedule
 
 @dataclass(frozen=True, eq=False)
 class ListedProcess:
-    """Replays a list of cohorts, one per round, and starts again after the last one."""
+    """Replays a list that gives the participants of each round, and starts again after its last round."""
 
     num_clients: int
     cohorts: tuple[Ids, ...]
     probabilities: None = None
 
     def cohort(self, round: int) -> Ids:
-        """Return the clients listed for the round."""
-        return self.cohorts[(round - 1) % len(self.cohorts)].copy()  # a caller may write into its cohort
+        """Return the client IDs that the schedule lists for a round."""
+        return self.cohorts[(round - 1) % len(self.cohorts)].copy()  # The caller may modify the array.
 
 
 @dataclass(frozen=True, eq=False)
 class SavedProcess:
-    """Replays a schedule file, and starts again after its last round. Each round is read on demand."""
+    """Replays the participants in a schedule file, and starts again after its last round. Rounds are read lazily."""
 
     saved: SavedSchedule
     probabilities: None = None
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return self.saved.clients
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids whose bit is set in the round's row."""
+        """Read the IDs of a round's participants from the schedule file."""
         return np.flatnonzero(np.unpackbits(self.saved.get_round_bits(round), count=self.num_clients)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Schedule(Participation):
-    """Replays a list of cohorts, from the scenario or from a file of `fedsim schedule`, and repeats it at its end."""
+    """Replay a fixed list of participants for each round, given in the scenario or in a file. The list repeats."""
 
     kind: Literal["schedule"] = "schedule"
     cohorts: tuple[tuple[Annotated[int, Ge(0)], ...], ...] | None = None
-    """Client ids (from 0) of round 1, 2, ...; an empty list is an empty round."""
+    """One list of client IDs (counted from 0) for each round. An empty list is a round without participants."""
     file: InputPath | None = None
-    """A schedule file (.npz with matrix, rounds, clients, hash), relative to the scenario."""
+    """An .npz file with the participants of each round, as `fedsim schedule` writes it. The path is relative to the
+    scenario file."""
 
     def bare(self, world: World) -> Process:
-        """Build the process."""
+        """Build the process that replays the listed participants or the schedule file."""
         if self.file is not None and self.cohorts is None:
             saved, problem = self._read(world)
             if saved is None:
@@ -68,27 +69,27 @@ class Schedule(Participation):
         return ListedProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid cohorts."""
+        """Yield (key, error message) if the list of participants is missing, is empty or repeats a client."""
         if (self.cohorts is None) == (self.file is None):
             yield "cohorts", "give either cohorts or a file"
         if self.cohorts is not None and not self.cohorts:
             yield "cohorts", "needs at least one cohort (an empty round is written [])"
-        for place, cohort in enumerate(self.cohorts or ()):
+        for index, cohort in enumerate(self.cohorts or ()):
             if len(set(cohort)) < len(cohort):
-                yield f"cohorts.{place}", f"names a client twice: {list(cohort)}"
+                yield f"cohorts.{index}", f"names a client twice: {list(cohort)}"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for ids outside 0..N-1, and for a file that cannot be used."""
-        for place, cohort in enumerate(self.cohorts or ()):
+        """Yield (key, error message) for client IDs that do not exist, and for an invalid schedule file."""
+        for index, cohort in enumerate(self.cohorts or ()):
             for client in sorted({c for c in cohort if not 0 <= c < world.num_clients})[:1]:
                 allowed = f"clients are numbered 0 to {world.num_clients - 1}"
-                yield f"cohorts.{place}", f"client {client} does not exist ({allowed})"
+                yield f"cohorts.{index}", f"client {client} does not exist ({allowed})"
         if self.file is not None:
             _, problem = self._read(world)
             yield from () if problem is None else [("file", problem)]
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return a message if all cohorts of these rounds are empty."""
+        """Return a reason if the schedule lists no client in the first `rounds` rounds, and None otherwise."""
         if self.cohorts is not None:
             empty = not any(self.cohorts[:rounds])
         else:
@@ -97,7 +98,7 @@ class Schedule(Participation):
         return "every listed cohort is empty" if empty else None
 
     def _read(self, world: World) -> tuple[SavedSchedule | None, str | None]:
-        """Return the saved schedule, or why it cannot be used."""
+        """Read the schedule file. Return (schedule, None) on success, and (None, error message) otherwise."""
         path = place_of(str(self.file), world.folder)
         try:
             saved = read_schedule(path)

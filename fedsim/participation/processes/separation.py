@@ -12,17 +12,18 @@ from annotated_types import Ge, Le
 
 from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import digest, uniforms
+from fedsim.core.rng import digest
 from fedsim.participation import rhythm
 from fedsim.participation.config import Participation, build_part_world, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullProcess
+from fedsim.participation.select import sample_clients
 
 ESTIMATED_ROUNDS = 4096
-"""The number of rounds, simulated with another seed, that estimate the frequencies if there is no closed form."""
-_NEVER = -(2**62)  # earlier than any `rounds`, and `now` minus this value still fits in 64 bits
+"""The number of rounds that are simulated to estimate participation probabilities that have no closed form."""
+_NEVER = -(2**62)  # The last round of a client that never took part. Differences to it still fit in int64.
 FULL = Full()
-"""The default: all clients are available."""
+"""The default availability for minimum separation: all clients are available in every round."""
 
 
 @dataclass(eq=False)
@@ -51,11 +52,11 @@ class SeparationProcess:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids present in a round, ascending."""
+        """Return the sorted IDs of a round's participants, none of which has taken part too recently."""
         if round < self._round:
             self._restart()
         while self._round < round:
@@ -64,31 +65,34 @@ class SeparationProcess:
 
     def _step(self) -> None:
         now = self._round + 1
-        there = self.inner.cohort(now)
-        there = there[now - self._last[there] >= self.rounds]
-        if len(there) > self.size:
-            numbers = uniforms(digest(self.seed, "participation.separation", now), there)
-            there = np.sort(there[np.argsort(numbers, kind="stable")[: self.size]])
-        self._last[there] = now
-        self._round, self._cohort = now, there
+        available = self.inner.cohort(now)
+        eligible = available[now - self._last[available] >= self.rounds]
+        self._round, self._cohort = now, sample_clients(eligible, self.size, self.seed, "participation.separation", now)
+        self._last[self._cohort] = now
 
     @property
     def period(self) -> int | None:
-        """`rounds` if all clients return after exactly that many; 1 if the process is stationary; otherwise None."""
+        """The number of rounds after which the participation probabilities repeat, or None if it is unknown.
+
+        It is `rounds` if all clients return after exactly that many rounds, and 1 if the process is stationary.
+        """
         if isinstance(self.inner, FullProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
         return 1 if rhythm.get_period(self.inner) == 1 and may_stay_away else None
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) (N,): the long-run share, or 1 and 0 if all clients return after exactly `rounds` rounds."""
+        """Return each client's participation probability in one round, or None if it is unknown.
+
+        It is the long-run probability, unless all clients return after exactly `rounds` rounds. Then it is 0 or 1.
+        """
         if self.period == 1:
             return self.probabilities
         return None if self.period is None else rhythm.cohort_to_probabilities(self.cohort(round), self.num_clients)
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The long-run share of rounds in which each client takes part (N,).
+        """The long-run fraction of rounds in which each client takes part.
 
         If all clients are available, it is exactly min(size / N, 1 / rounds). Otherwise it is estimated from
         ESTIMATED_ROUNDS rounds with another seed, after a burn-in of `rounds` rounds. It is None if a client never took
@@ -96,11 +100,11 @@ class SeparationProcess:
         """
         if isinstance(self.inner, FullProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))
-        assert self.frequencies_of is not None, "given where the closed form does not hold"
-        came = np.zeros(self.num_clients)
+        assert self.frequencies_of is not None, "it is set whenever there is no closed form"
+        counts = np.zeros(self.num_clients)
         for round in range(self.rounds + 1, self.rounds + ESTIMATED_ROUNDS + 1):
-            came[self.frequencies_of.cohort(round)] += 1.0
-        return came / ESTIMATED_ROUNDS if came.all() else None
+            counts[self.frequencies_of.cohort(round)] += 1.0
+        return counts / ESTIMATED_ROUNDS if counts.all() else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,32 +121,34 @@ class Separation(Participation):
     rounds: Annotated[int, Ge(1), Le(10**9)]
     """The minimum number of rounds between two participations of a client; 1 means no restriction."""
     size: Annotated[int, Ge(1)]
-    """The number of clients per round, or fewer if fewer are eligible."""
+    """The number of clients to sample per round. If fewer clients are eligible, all of them take part."""
     of: AnyParticipation = FULL
-    """The process that decides which clients are available."""
+    """The participation process that decides which clients are available. By default, all clients are."""
 
     def bare(self, world: World) -> SeparationProcess:
-        """Build the process."""
+        """Build the process that enforces a minimum number of rounds between two participations of a client."""
         self.check(world)
         inner = self.of.process(build_part_world(world, 0))
         if isinstance(inner, FullProcess):
             return SeparationProcess(world.seed, inner, self.rounds, self.size)
-        other = digest(world.seed, "participation.separation.frequencies")
+        other_seed = digest(world.seed, "participation.separation.frequencies")
         # Keep the inner process, whose p_i may depend on the seed, and redraw only the selection.
-        again = SeparationProcess(other, inner, self.rounds, self.size)
+        estimator = SeparationProcess(other_seed, inner, self.rounds, self.size)
         # A second instance of the inner process, because processes are fast only when rounds are requested in order.
-        return SeparationProcess(world.seed, self.of.process(build_part_world(world, 0)), self.rounds, self.size, again)
+        return SeparationProcess(
+            world.seed, self.of.process(build_part_world(world, 0)), self.rounds, self.size, estimator
+        )
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid options of the inner process."""
+        """Yield (key, error message) for invalid options of the availability process in `of`."""
         yield from prefix_problems("of", self.of.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if `size` exceeds the number of clients, or the inner process does not fit them."""
+        """Yield (key, error message) if `size` or the availability process conflicts with the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
         yield from prefix_problems("of", self.of.misfits(build_part_world(world, 0)))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why the inner process is always empty."""
+        """Return a reason if the availability process in `of` never includes any client, and None otherwise."""
         return self.of.nobody_comes(build_part_world(world, 0), rounds)

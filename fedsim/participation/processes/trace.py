@@ -21,10 +21,11 @@ from fedsim.tabular.numbers import DecimalMark
 
 @dataclass(frozen=True, eq=False)
 class TraceProcess:
-    """Client i is available in round r iff t = offset_s + (r - 1) round_s lies in one of its windows [start, end).
+    """Replays recorded time windows of client availability, sampled at the start of each round.
 
-    Client `clients[k]` has the windows first[k] to first[k + 1] - 1, which are sorted and disjoint. With `cycle`, t
-    wraps around to `begin_s` after `length_s`, which is one number or one for each of `clients`.
+    Round r starts at the time t = offset_s + (r - 1) round_s. A client is available if t lies in one of its windows
+    [start, end). Client `clients[k]` has the windows first[k] to first[k + 1] - 1, which are sorted and disjoint. With
+    `cycle`, t wraps around to `begin_s` after `length_s`, which is one number or one for each of `clients`.
     """
 
     num_clients: int
@@ -40,7 +41,7 @@ class TraceProcess:
     probabilities: None = None
 
     def cohort(self, round: int) -> Ids:
-        """Return the clients that are available at the start of a round, by one binary search for all clients."""
+        """Return the IDs of the clients that are available at the start of a round, by a vectorized binary search."""
         now = self.compute_round_times(np.full(len(self.clients), round))
         low, high = self.first[:-1].copy(), self.first[1:].copy()
         while (low < high).any():  # `low` ends at the first window that starts after now.
@@ -52,7 +53,7 @@ class TraceProcess:
         return self.clients[inside]
 
     def compute_round_times(self, rounds: Ids) -> Vector:
-        """Return the times in the trace at which rounds start."""
+        """Return the time in the availability trace, in seconds, at which each of the given rounds starts."""
         now = self.offset_s + (rounds - 1).astype(np.float64) * self.round_s
         return self.begin_s + np.fmod(now - self.begin_s, self.length_s) if self.cycle else now
 
@@ -71,21 +72,24 @@ class Trace(Participation):
 
     kind: Literal["trace"] = "trace"
     file: InputPath
-    """A table (CSV, Excel or JSON Lines) or FedScale's file, relative to the scenario file."""
+    """The availability trace: a table (CSV, Excel or JSON Lines) or FedScale's trace file. The path is relative to the
+    scenario file."""
     round_s: Annotated[float, Gt(0)]
-    """Seconds from the start of one round to the start of the next."""
+    """The number of seconds in the trace from the start of one round to the start of the next."""
     offset_s: Annotated[float, Ge(0)] = 0.0
-    """Time in the trace at which round 1 starts."""
+    """The time in the trace, in seconds, at which round 1 starts."""
     cycle: bool = True
-    """Repeat the trace when it ends; otherwise no client is available afterward. The trace restarts at time 0, or at
-    its own beginning if `offset_s` skips more time than the trace lasts, as with Unix times."""
+    """Whether to repeat the trace when it ends. With `false`, no client is available afterward. The trace normally
+    restarts at time 0. It restarts at its own beginning if `offset_s` skips more time than the trace lasts, as with
+    Unix timestamps."""
     length_s: Annotated[float, Gt(0)] | None = None
-    """The length of a cycle. By default, the trace ends with its last window."""
+    """The number of seconds after which the trace repeats. By default, it repeats after its last availability
+    window."""
     decimal: DecimalMark | None = field(default=None, metadata=LATER)
-    """The decimal mark of the file. It is needed only if numbers such as 1,234 leave it open."""
+    """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
 
     def bare(self, world: World) -> TraceProcess:
-        """Read the file and return the process. Raise ScenarioError with FILE:LINE for every invalid row."""
+        """Read the availability trace and build its process. Raise ScenarioError with the line of each invalid row."""
         path = place_of(self.file, world.folder)
         if fedscale.is_pickled(path):
             owners, start, end, lengths = fedscale.read_windows(path, world.num_clients)
@@ -124,31 +128,32 @@ class Trace(Participation):
         return TraceProcess(world.num_clients, *clock, ids, bounds, start, end)
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each problem in the file."""
+        """Yield (key, error message) for each error in the availability trace file."""
         try:
             self.bare(world)
         except ScenarioError as error:
             yield from (("file", line) for line in str(error).splitlines())
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return the reason if no client is available in any round, and None otherwise."""
-        found = self.bare(world)
-        last = self.offset_s + (rounds - 1) * self.round_s
+        """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
+        process = self.bare(world)
+        last_round_s = self.offset_s + (rounds - 1) * self.round_s
         if rounds > _MAX_CHECKED_ROUNDS:
             return None
-        if not isinstance(found.length_s, float):  # Each client has its own cycle.
-            if any(found.cohort(round).size for round in range(1, rounds + 1)):
+        if not isinstance(process.length_s, float):  # Each client has its own cycle.
+            if any(process.cohort(round).size for round in range(1, rounds + 1)):
                 return None
             return f"none of the {rounds:,} rounds starts inside an availability window; change offset_s or round_s"
-        times = found.compute_round_times(np.arange(1, rounds + 1))
+        times = process.compute_round_times(np.arange(1, rounds + 1))
         # A client is available at t if more windows have started than ended.
-        started = np.searchsorted(np.sort(found.start_s), times, side="right")
-        ended = np.searchsorted(np.sort(found.end_s), times, side="right")
+        started = np.searchsorted(np.sort(process.start_s), times, side="right")
+        ended = np.searchsorted(np.sort(process.end_s), times, side="right")
         if (started > ended).any():
             return None
-        first, end = found.start_s.min(), found.end_s.max()
-        if first > last:
-            return f"the first window starts at {first:.15g} s, after the last round at {last:.15g} s: use offset_s"
+        first_start, end = process.start_s.min(), process.end_s.max()
+        if first_start > last_round_s:
+            text = f"the first window starts at {first_start:.15g} s, after the last round at {last_round_s:.15g} s"
+            return f"{text}: use offset_s"
         if not self.cycle and self.offset_s >= end:
             text = f"the last window ends at {end:.15g} s, before round 1 at {self.offset_s:.15g} s"
             return f"{text}: lower offset_s, or give cycle: true"
@@ -156,11 +161,11 @@ class Trace(Participation):
 
 
 _MAX_CHECKED_ROUNDS = 1_000_000
-"""`nobody_comes` does not check runs with more rounds than this."""
+"""Runs with more rounds than this skip the check that at least one client is ever available."""
 
 
 def merge_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
-    """Sort the windows by client and time, and merge a client's windows that touch or overlap.
+    """Sort availability windows by client and time, and merge a client's windows that touch or overlap.
 
     >>> [a.tolist() for a in merge_windows(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
     [[0, 1], [0.0, 2.0], [1.0, 9.0]]
@@ -168,11 +173,11 @@ def merge_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector
     order = np.lexsort((start, clients))
     clients, start, end = clients[order], start[order], end[order]
     rank = np.cumsum(np.concatenate([[0], np.diff(clients) != 0]))
-    reach = _running_max(rank, end)
-    opens = np.concatenate([[True], (np.diff(rank) != 0) | (start[1:] > reach[:-1])])
-    places = np.flatnonzero(opens)
-    last = np.append(places[1:], len(clients)) - 1
-    return clients[places], start[places], reach[last]
+    latest_end = _running_max(rank, end)
+    opens = np.concatenate([[True], (np.diff(rank) != 0) | (start[1:] > latest_end[:-1])])
+    firsts = np.flatnonzero(opens)
+    last = np.append(firsts[1:], len(clients)) - 1
+    return clients[firsts], start[firsts], latest_end[last]
 
 
 def _running_max(group: Ids, values: Vector) -> Vector:

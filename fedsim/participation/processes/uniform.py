@@ -1,4 +1,4 @@
-"""A fixed number of clients, drawn without replacement."""
+"""Uniform client sampling: a fixed number of clients per round, drawn without replacement."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from fedsim.participation.config import Participation
 
 @dataclass(frozen=True)
 class UniformProcess:
-    """The cohort of a round is the `size` clients with the smallest of N keyed uniform numbers.
+    """Samples `size` clients per round, uniformly and without replacement.
 
-    Cohorts are therefore nested: a larger size with the same seed invites the same clients and more.
+    Each client gets a seeded random number, and the smallest numbers are selected. With the same seed, a larger size
+    therefore selects the same clients and more.
     """
 
     seed: int
@@ -29,41 +30,41 @@ class UniformProcess:
     period: ClassVar[int] = 1
 
     def cohort(self, round: int) -> Ids:
-        """Return exactly `size` ids, every subset equally likely."""
+        """Return the sorted IDs of `size` clients, sampled uniformly without replacement."""
         numbers = stream(self.seed, "participation.uniform", round).random(self.num_clients)
         # Only numbers below this limit can be among the smallest, except in fewer than one round in 10**9.
         limit = (self.size + 6 * sqrt(self.size) + 20) / self.num_clients
-        able = np.flatnonzero(numbers < limit)
-        if able.size < self.size:
-            able = np.arange(self.num_clients)
-        smallest = np.argpartition(numbers[able], self.size - 1)[: self.size]
-        return np.sort(able[smallest]).astype(np.int64, copy=False)
+        candidates = np.flatnonzero(numbers < limit)
+        if candidates.size < self.size:
+            candidates = np.arange(self.num_clients)
+        smallest = np.argpartition(numbers[candidates], self.size - 1)[: self.size]
+        return np.sort(candidates[smallest]).astype(np.int64, copy=False)
 
     @property
     def fixed_size(self) -> int:
-        """The constant cohort size. The clients are exchangeable."""
+        """The number of clients in every round. All sets of clients of this size are equally likely."""
         return self.size
 
     @property
     def probabilities(self) -> Vector:
-        """Each client's participation probability (N,): `size` divided by the number of clients."""
+        """Each client's participation probability: `size` divided by the number of clients."""
         return np.full(self.num_clients, self.size / self.num_clients)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Uniform(Participation):
-    """Exactly `size` clients a round, drawn uniformly without replacement."""
+    """Exactly `size` clients take part in each round, sampled uniformly without replacement."""
 
     kind: Literal["uniform"] = "uniform"
     size: Annotated[int, Ge(1)]
-    """Clients per round."""
+    """The number of clients to sample in each round."""
 
     def bare(self, world: World) -> UniformProcess:
-        """Build the process."""
+        """Build the process that samples a fixed number of clients uniformly in each round."""
         self.check(world)
         return UniformProcess(world.seed, world.num_clients, self.size)
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when there are not enough clients."""
+        """Yield (key, error message) if the sample size exceeds the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"

@@ -38,52 +38,58 @@ from fedsim.graphs.topology import AnyTopology, Edges, Ring
 from fedsim.participation.config import Participation, prefix_problems
 
 BLOCK = 1024
-"""The number of steps whose random numbers are drawn together. The state at the start of each block is cached."""
+"""The number of random-walk steps whose random numbers are generated at once. The state before each such block is
+cached."""
 NEVER = np.finfo(np.float64).tiny
-"""The lower bound of a visit frequency, which would otherwise underflow to zero."""
+"""The lower bound for a client's visit frequency, which would otherwise underflow to zero."""
 
 
 class WalkTransitions:
-    """The transitions of a walk with self-repellence `alpha` on a graph, vectorized over walkers."""
+    """The transition probabilities of a random walk on a graph that avoids often visited clients."""
 
     def __init__(self, graph: Graph, alpha: float) -> None:
         degrees = graph.in_degrees
-        places = np.arange(len(graph.receivers)) - np.repeat(np.cumsum(degrees) - degrees, degrees)
+        columns = np.arange(len(graph.receivers)) - np.repeat(np.cumsum(degrees) - degrees, degrees)
         width = int(degrees.max(initial=0)) + 1
         # Each row lists the neighbors in ascending order, then the client itself. Padding has probability 0.
         self.neighbours = np.repeat(np.arange(graph.num_clients)[:, None], width, axis=1)
-        self.neighbours[graph.receivers, places] = graph.senders
-        chances = np.zeros((graph.num_clients, width))
-        chances[graph.receivers, places] = 1.0 / np.maximum(degrees[graph.receivers], degrees[graph.senders])
-        chances[np.arange(graph.num_clients), degrees] = np.maximum(0.0, 1.0 - chances.sum(axis=1))
-        chances[chances < 1e-12] = 0.0  # 1 - 3 (1/3) is not quite 0
-        self.chances = chances
+        self.neighbours[graph.receivers, columns] = graph.senders
+        probabilities = np.zeros((graph.num_clients, width))
+        probabilities[graph.receivers, columns] = 1.0 / np.maximum(degrees[graph.receivers], degrees[graph.senders])
+        probabilities[np.arange(graph.num_clients), degrees] = np.maximum(0.0, 1.0 - probabilities.sum(axis=1))
+        probabilities[probabilities < 1e-12] = 0.0  # 1 - 3 (1/3) is not quite 0
+        self.chances = probabilities
         with np.errstate(divide="ignore"):
-            self._logs = np.log(chances)
+            self._logs = np.log(probabilities)
         self._alpha = alpha
 
-    def compute_row(self, x: Vector, at: npt.NDArray[np.int64]) -> Vector:
-        """Return the probabilities of moving from the clients `at` (...) to each of their `neighbours` (..., width).
+    def compute_row(self, x: Vector, positions: npt.NDArray[np.int64]) -> Vector:
+        """Return the probabilities that a random walk moves from each of `positions` to each of its neighbors.
 
-        `x` (..., N) holds the visit frequencies.
+        `x` holds the visit frequencies, with shape (..., clients). The result has shape (..., neighbors).
         """
-        there = self.neighbours[at]
-        logs = self._logs[at] - self._alpha * np.log(np.maximum(np.take_along_axis(x, there, axis=-1), NEVER))
+        neighbors = self.neighbours[positions]
+        logs = self._logs[positions] - self._alpha * np.log(
+            np.maximum(np.take_along_axis(x, neighbors, axis=-1), NEVER)
+        )
         weights = np.exp(logs - logs.max(axis=-1, keepdims=True))
         row: Vector = weights / weights.sum(axis=-1, keepdims=True)
         return row
 
-    def move(self, x: Vector, at: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
-        """Return the walkers' next positions, given one uniform random number each."""
-        reached = np.cumsum(self.compute_row(x, at), axis=-1)
+    def move(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
+        """Take one random-walk step for each token, given one uniform random number each. Return the new positions."""
+        cumulative = np.cumsum(self.compute_row(x, positions), axis=-1)
         # A row may sum to just below 1, so limit the choice to its last entry with positive probability.
-        limit = (self.chances[at] > 0) * np.arange(1, self.chances.shape[1] + 1)
-        step = np.minimum((reached <= numbers[..., None]).sum(axis=-1), limit.max(axis=-1) - 1)
-        return np.take_along_axis(self.neighbours[at], step[..., None], axis=-1)[..., 0]
+        limit = (self.chances[positions] > 0) * np.arange(1, self.chances.shape[1] + 1)
+        step = np.minimum((cumulative <= numbers[..., None]).sum(axis=-1), limit.max(axis=-1) - 1)
+        return np.take_along_axis(self.neighbours[positions], step[..., None], axis=-1)[..., 0]
 
 
 class WalkProcess:
-    """The tokens' positions in each round, computed from the nearest earlier round whose state is cached."""
+    """A participation process in which tokens walk over a graph of clients, and the clients with a token train.
+
+    A round is computed from the nearest earlier round whose state is cached.
+    """
 
     probabilities: None = None
 
@@ -91,74 +97,78 @@ class WalkProcess:
         self.seed, self.tokens, self.gamma = seed, tokens, gamma
         self._steps = steps
         count = len(steps.chances)
-        at = stream(seed, "participation.walk.start").integers(count, size=tokens)
-        self._starts = [(np.full(count, 1.0 / count), at.astype(np.int64))]  # before rounds 1, 1025, 2049, ...
-        self._memo: tuple[int, Vector, Ids] = (0, *self._starts[0])
+        positions = stream(seed, "participation.walk.start").integers(count, size=tokens)
+        self._starts = [(np.full(count, 1.0 / count), positions.astype(np.int64))]  # before rounds 1, 1025, 2049, ...
+        self._cache: tuple[int, Vector, Ids] = (0, *self._starts[0])
         self._numbers: tuple[int, Vector] = (-1, np.zeros((0, tokens)))
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return len(self._steps.chances)
 
     def cohort(self, round: int) -> Ids:
-        """Return the clients that hold a token."""
+        """Return the IDs of the clients that the random walk visits in a round."""
         return np.unique(self.get_state(round)[1])
 
     def get_state(self, round: int) -> tuple[Vector, Ids]:
-        """Return the visit frequencies (N,) and the tokens' positions after a round. Round 0 gives the start."""
+        """Return each client's visit frequency and the random walk's positions after a round. Round 0 is the start."""
         block = min(max(0, round - 1) // BLOCK, len(self._starts) - 1)
-        known, (x, at) = block * BLOCK, self._starts[block]
-        if known <= self._memo[0] <= round:
-            known, x, at = self._memo
+        cached_round, (x, positions) = block * BLOCK, self._starts[block]
+        if cached_round <= self._cache[0] <= round:
+            cached_round, x, positions = self._cache
         x = x.copy()
-        for step in range(known + 1, round + 1):
-            at = self._steps.move(np.broadcast_to(x, (self.tokens, len(x))), at, self._draw_uniforms(step))
+        for step in range(cached_round + 1, round + 1):
+            positions = self._steps.move(
+                np.broadcast_to(x, (self.tokens, len(x))), positions, self._draw_uniforms(step)
+            )
             rate = (step + 1.0) ** -self.gamma
             x *= 1.0 - rate
-            np.add.at(x, at, rate / self.tokens)  # `+=` would count two tokens in one place once
+            np.add.at(x, positions, rate / self.tokens)  # `+=` would count two tokens in one place once
             if step % BLOCK == 0 and step // BLOCK == len(self._starts):
-                self._starts.append((x.copy(), at))
-        self._memo = (round, x, at)
-        return x.copy(), at
+                self._starts.append((x.copy(), positions))
+        self._cache = (round, x, positions)
+        return x.copy(), positions
 
     def _draw_uniforms(self, step: int) -> Vector:
-        block, place = divmod(step - 1, BLOCK)
+        block, offset = divmod(step - 1, BLOCK)
         if self._numbers[0] != block:
             drawn = stream(self.seed, "participation.walk", block).random((BLOCK, self.tokens))
             self._numbers = (block, drawn)
-        row: Vector = self._numbers[1][place]
+        row: Vector = self._numbers[1][offset]
         return row
 
 
 @dataclass(frozen=True, kw_only=True)
 class Walk(Participation):
-    """A token does a random walk on a graph and avoids clients that it has visited often (SA-SRRW).
+    """One client trains per round, chosen by a random walk on a graph that avoids often visited clients (SA-SRRW).
 
-    The client that holds the token is the only participant of the round. With `strategy: {name: fedavg, normalise:
-    participants}` and a `client.schedule` of kind `power`, this is the paper's algorithm. alpha = 0 gives the plain
-    Metropolis walk. The probabilities of single rounds are unknown, but in the long run all clients are visited equally
-    often.
+    A token moves from client to client, and the client that holds it is the round's only participant. With
+    `strategy: {name: fedavg, normalise: participants}` and a `client.schedule` of kind `power`, this is the algorithm
+    of Hu, Doshi and Eun (ICLR 2024). alpha = 0 gives the plain Metropolis walk. The probabilities of single rounds are
+    unknown, but in the long run all clients are visited equally often.
     """
 
     kind: Literal["walk"] = "walk"
     topology: AnyTopology = field(default_factory=Ring)
-    """The graph: `{kind: ring}`, `{kind: regular, degree: 8}`, `{kind: edges, pairs: [[0, 1], ...]}`, as for gossip."""
+    """The graph of clients on which the random walk moves. It is written as for gossip: `{kind: ring}`, `{kind:
+    regular, degree: 8}` or `{kind: edges, pairs: [[0, 1], ...]}`."""
     alpha: Annotated[float, Ge(0)] = 5.0
-    """How strongly the token avoids frequently visited clients; 0 turns this off."""
+    """How strongly the random walk avoids clients that it has visited often. With 0, it does not avoid them."""
     tokens: Annotated[int, Ge(1)] = 1
-    """The number of tokens."""
+    """The number of random walks that run at the same time. Each one selects one client per round."""
     gamma: Annotated[float, Gt(0.5), Le(1)] = 0.8
-    """Step n updates the visit frequencies at rate (n + 1)^-gamma; 1 gives the plain share of all visits."""
+    """How long the random walk remembers past visits. Step n updates the visit frequencies at the rate (n + 1)^-gamma,
+    so 1 weights all visits equally."""
 
     def bare(self, world: World) -> WalkProcess:
-        """Build the process."""
+        """Build the graph of clients and the random walk on it."""
         self.check(world)
         return WalkProcess(world.seed, WalkTransitions(self._build_graph(world), self.alpha), self.tokens, self.gamma)
 
     @property
     def in_turn(self) -> bool:
-        """Whether there is one token."""
+        """Whether only one client trains in each round, which is the case with a single random walk."""
         return self.tokens == 1
 
     def _build_graph(self, world: World) -> Graph:
@@ -168,19 +178,19 @@ class Walk(Participation):
             raise ScenarioError(f"participation.topology: {error}") from error
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a graph that changes from round to round."""
+        """Yield (key, error message) if the graph is invalid or changes from round to round."""
         yield from prefix_problems("topology", self.topology.problems())
         if self.topology.changes:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a graph that does not fit the clients or is disconnected."""
-        found = [*prefix_problems("topology", self.topology.problems_in(world))]
-        yield from found
+        """Yield (key, error message) if the graph is disconnected or the options conflict with the client count."""
+        problems = [*prefix_problems("topology", self.topology.problems_in(world))]
+        yield from problems
         if self.tokens > world.num_clients:
             yield "tokens", f"must not exceed the number of clients ({world.num_clients}), got {self.tokens}"
-        if not found and isinstance(self.topology, Edges):
+        if not problems and isinstance(self.topology, Edges):
             try:
                 self._build_graph(world)
             except ScenarioError as error:

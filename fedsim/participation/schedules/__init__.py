@@ -1,1 +1,1 @@
-"""Schedules: the cohorts that a process produces, saved to a file, summarized or plotted."""
+"""Save, summarize and plot participation schedules, which list the participants of each round."""

@@ -1,4 +1,4 @@
-"""Read and write participation schedules as .npz files of rounds x clients bits, in bounded memory.
+"""Read and write participation schedules as .npz files with one bit per round and client, using little memory.
 
 The file holds these arrays:
 
@@ -40,7 +40,10 @@ _UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplemente
 
 @dataclass(frozen=True, eq=False)
 class SavedSchedule:
-    """A validated schedule file. `matrix` may be memory-mapped; `signature` identifies the validated file version."""
+    """A validated participation schedule from a file, as a bit matrix that may be memory-mapped.
+
+    `signature` identifies the version of the file that was validated.
+    """
 
     rounds: int
     clients: int
@@ -50,7 +53,7 @@ class SavedSchedule:
     signature: Signature
 
     def get_round_bits(self, round: int) -> npt.NDArray[np.uint8]:
-        """Return the packed bits of a round. The schedule repeats after its last round.
+        """Return a round's participants as a bit mask with one bit per client. The schedule repeats at its end.
 
         Raises
         ------
@@ -99,7 +102,7 @@ def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
 
 
 def read_schedule(path: str | Path) -> SavedSchedule:
-    """Read and validate a schedule file. Raises ScenarioError if it is unreadable or invalid."""
+    """Read and validate a participation schedule file. Raise ScenarioError if it is unreadable or invalid."""
     path = Path(path)
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
@@ -128,15 +131,15 @@ def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedS
     with archive.open("matrix.npy") as member:
         _check_header(path, member, (rounds, (clients + 7) // 8))
         start = member.tell()
-        digest, unused = sha256(), 0
+        digest, padding_bits = sha256(), 0
         row_bytes = (clients + 7) // 8
         for block in _read_blocks(member, rounds, row_bytes):
             digest.update(block.tobytes())
             # The padding bits after the last client must be 0.
-            unused |= int(np.bitwise_or.reduce(block[:, -1])) & (0xFF >> ((clients - 1) % 8 + 1))
+            padding_bits |= int(np.bitwise_or.reduce(block[:, -1])) & (0xFF >> ((clients - 1) % 8 + 1))
     if digest.hexdigest() != str(_read_scalar(archive, "hash")):
         raise ScenarioError(f"{path}: corrupted: the matrix does not match the hash stored in the file")
-    if unused:
+    if padding_bits:
         raise ScenarioError(f"{path}: the matrix marks clients that do not exist (the last client is {clients - 1})")
     matrix = _load_matrix(path, archive, start, (rounds, row_bytes))
     return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, before)

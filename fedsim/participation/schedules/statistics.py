@@ -1,4 +1,7 @@
-"""Statistics of a participation process, in one pass with O(N + R) memory and O(|S_r|) work per round."""
+"""Compute statistics of a participation process in a single pass over its rounds.
+
+Memory grows with clients plus rounds, and the work per round grows with the number of participants.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ BANDS, COLUMNS = 240, 480
 
 @dataclass(frozen=True, eq=False)
 class ScheduleSummary:
-    """The statistics of rounds 1..R of a process over N clients.
+    """Statistics of a participation process over R rounds and N clients, such as cohort sizes and absence times.
 
     Attributes
     ----------
@@ -30,7 +33,9 @@ class ScheduleSummary:
     gaps : (R + 1,) the histogram of rounds between consecutive participations; 1 means the very next round.
     mean_age, worst_age : (R,) the mean and maximum over clients of the rounds since the last participation. A client
         that has not taken part by round r has age r.
-    stayed, left, came : how often a client was present in rounds r and r + 1, only in r, and only in r + 1.
+    stayed : how often a client took part in two consecutive rounds.
+    left : how often a client took part in one round, but not in the next.
+    came : how often a client took part in one round, but not in the previous one.
     presence : (bands, columns) the share of client-rounds present, binned to at most 240 bands of consecutive clients
         and 480 columns of consecutive rounds.
     probabilities : (N,) the probabilities that the process reports, or None.
@@ -51,7 +56,7 @@ class ScheduleSummary:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The total number of clients."""
         return len(self.taken)
 
     @property
@@ -61,20 +66,20 @@ class ScheduleSummary:
 
     @property
     def rates(self) -> Vector:
-        """The observed share of rounds in which each client took part (N,)."""
+        """The observed fraction of rounds in which each client took part."""
         return self.taken / self.rounds
 
     @property
     def mean_run_present(self) -> float:
-        """The mean length of a presence, 1 / P(present -> away); NaN if no client ever left.
+        """The mean number of consecutive rounds in which a client takes part, or NaN if no client ever left.
 
-        It is estimated from transitions, so that presences cut off by the last round do not bias it.
+        It is estimated as 1 / P(leaving), so that streaks that the last round cuts off do not bias it.
         """
         return (self.stayed + self.left) / self.left if self.left else float("nan")
 
     @property
     def mean_run_away(self) -> float:
-        """The mean length of an absence, 1 / P(away -> present); NaN if no client ever returned."""
+        """The mean number of consecutive rounds in which a client is absent, or NaN if no client ever returned."""
         away = self.num_clients * (self.rounds - 1) - self.stayed - self.left
         return away / self.came if self.came else float("nan")
 
@@ -119,26 +124,26 @@ def summarize_process(process: Process, rounds: int) -> ScheduleSummary:
         came=int(sizes[1:].sum()) - stayed,
         presence=presence,
         probabilities=process.probabilities,
-        empty_probability=_empty_probability(process),
+        empty_probability=_compute_empty_probability(process),
     )
 
 
 def compute_label_correlations(rates: Vector, label_counts: Counts) -> Vector:
-    """Return the correlation over clients between p_i and the share of each label in the client's data (C,).
+    """For each class, return the correlation between the clients' participation rates and their share of that class.
 
-    Clients without examples are left out; nan where one of the two does not vary.
+    Clients without examples are left out. The result is NaN where the rates or the shares do not vary.
     """
-    filled = label_counts.sum(axis=1) > 0
-    shares = label_counts[filled] / label_counts[filled].sum(axis=1, keepdims=True)
-    rates = rates[filled] - rates[filled].mean()
+    has_examples = label_counts.sum(axis=1) > 0
+    shares = label_counts[has_examples] / label_counts[has_examples].sum(axis=1, keepdims=True)
+    rates = rates[has_examples] - rates[has_examples].mean()
     shares = shares - shares.mean(axis=0)
     scale = np.sqrt((rates**2).sum() * (shares**2).sum(axis=0))
-    found: Vector = np.divide(rates @ shares, scale, out=np.full(shares.shape[1], np.nan), where=scale > 1e-12)
-    return found
+    correlations: Vector = np.divide(rates @ shares, scale, out=np.full(shares.shape[1], np.nan), where=scale > 1e-12)
+    return correlations
 
 
 def label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, Vector]:
-    """Return each label's share of all examples, and of the participants' examples (weighted by p_i), (C,) each."""
+    """Return each class's share of all examples, and its share when clients are weighted by participation rate."""
     total = label_counts.sum(axis=0)
     seen = rates @ label_counts
     return total / max(total.sum(), 1), seen / max(seen.sum(), 1e-300)
@@ -150,9 +155,9 @@ def _compute_bin_sizes(total: int, parts: int) -> Vector:
     return np.diff(edges).astype(np.float64)
 
 
-def _empty_probability(process: Process) -> float | None:
+def _compute_empty_probability(process: Process) -> float | None:
     if isinstance(process, SelectedProcess):
-        return _empty_probability(process.inner)  # the sample is empty only if no client is available
+        return _compute_empty_probability(process.inner)  # the sample is empty only if no client is available
     if isinstance(process, FullProcess | UniformProcess):
         return 0.0
     if isinstance(process, BernoulliProcess | MarkovProcess):

@@ -1,1 +1,1 @@
-"""Validation across sections: each check rejects a combination of settings that cannot work."""
+"""Checks across the sections of a scenario. Each check rejects a combination of settings that cannot work."""

@@ -1,4 +1,4 @@
-"""Find settings under which it is certain that no client delivers an update."""
+"""Detect settings under which no client can ever deliver an update to the server."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from fedsim.participation.devices import Devices
 def explain_absence(
     participation: Participation, devices: Devices | None, local_steps: int | None, world: World, rounds: int
 ) -> tuple[str, str] | None:
-    """Return (section, reason) if no client can deliver in the first `rounds` rounds of `participation`, else None."""
+    """Return (scenario section, reason) if no client can deliver an update in the first `rounds` rounds, else None."""
     try:
-        why = participation.nobody_comes(world, rounds)
-        if why is not None:
-            return "participation", why
+        reason = participation.nobody_comes(world, rounds)
+        if reason is not None:
+            return "participation", reason
         return _explain_missed_deadline(devices, local_steps, world)
     except ScenarioError:  # This separate error is reported by another check, or when the run is assembled.
         return None

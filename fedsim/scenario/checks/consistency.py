@@ -1,4 +1,4 @@
-"""Run the cross-section checks that apply to a scenario. This module also holds the general checks."""
+"""Run all checks that involve several sections of a scenario. The most general checks are defined here too."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
 
 
 def check_across_sections(sections: Mapping[str, Any]) -> Found:
-    """Yield (key path, message) from each check that applies. `sections` holds only the valid sections."""
+    """Run every check that applies to a scenario's valid sections, and yield (key path, error message) pairs."""
     data = sections.get("data")
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
         yield ("data", "clients"), f"must be at most {MAX_CLIENTS:,}, got {data.num_clients:,}"
@@ -37,50 +37,48 @@ def check_across_sections(sections: Mapping[str, Any]) -> Found:
     for number, strategy in enumerate(sections.get("compare") or ()):
         for path, message in _run_checks({**sections, "strategy": strategy}, each=True):
             yield (("compare", str(number), *path[1:]) if path[0] == "strategy" else path), message
-    if any(isinstance(one, ClusterRule) for one in (sections.get("strategy"), *(sections.get("compare") or ()))):
+    if any(isinstance(config, ClusterRule) for config in (sections.get("strategy"), *(sections.get("compare") or ()))):
         yield from check_inner_rules(sections, partial(_run_checks, each=False))
 
 
 def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
-    """Run the checks that apply. With `each`, run only those that also cover the strategies under `compare:`."""
+    """Run the checks whose triggers match the scenario. With `each`, run only the checks that apply per strategy."""
     for check in list_checks():
         if (each and not check.each) or any(name not in sections for name in check.needs):
             continue
-        for topic in check.topics:
-            config: Any = sections.get(topic.section)
-            value = getattr(config, topic.key, None) if topic.key else config
-            if topic.is_method and value is not None:
+        for trigger in check.topics:
+            config: Any = sections.get(trigger.section)
+            value = getattr(config, trigger.key, None) if trigger.key else config
+            if trigger.is_method and value is not None:
                 # Call the method only on a concrete strategy. Skipping the base classes is faster.
                 value = None if value.__module__ == Strategy.__module__ else value()
-            if topic.word:
-                there = value == topic.word
-            elif topic.key:
+            if trigger.word:
+                triggered = value == trigger.word
+            elif trigger.key:
                 kind: type = type(config)
-                there = bool(value) and value != get_defaults(kind).get(topic.key)
+                triggered = bool(value) and value != get_defaults(kind).get(trigger.key)
             else:
-                there = config is not None
-            if there:
+                triggered = config is not None
+            if triggered:
                 yield from check.asks(*(sections[name] for name in check.needs))
                 break
 
 
-def _split_key(section: str, key: str) -> tuple[str, ...]:
-    """Return the key path of a dotted key within a section."""
-    return (section, *(part for part in key.split(".") if part))
+def ask_config(section: str, config: Any, context: Any, check: Callable[[Any], Any] | None = None) -> Found:
+    """Run a config object's own validation against the clients or input files, and yield (key path, message).
 
-
-def ask_config(section: str, config: Any, surroundings: Any, ask: Callable[[Any], Any] | None = None) -> Found:
-    """Run a config's own check (`problems_in`, or `ask`) against the clients or input files, and yield its problems."""
+    `check` is called with `context`. The default is the config's method `problems_in`.
+    """
     try:
-        found = list((ask or config.problems_in)(surroundings))
+        problems = list((check or config.problems_in)(context))
     except (OSError, ValueError, ScenarioError) as error:
-        found = [("", f"cannot be checked: {getattr(error, 'strerror', None) or error}")]
-    yield from ((_split_key(section, key), message) for key, message in found)
+        problems = [("", f"cannot be checked: {getattr(error, 'strerror', None) or error}")]
+    yield from (((section, *filter(None, key.split("."))), message) for key, message in problems)
 
 
 @about("participation")
 def check_participation_fits_population(data: Any, participation: Any, folder: str) -> Found:
-    """Check client ids, list lengths and cohort sizes against the number of clients."""
+    """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
     if data.num_clients is not None:
         world = World(0, data.num_clients, folder=folder)
         yield from ask_config("participation", participation, world, participation.misfits)
@@ -88,28 +86,28 @@ def check_participation_fits_population(data: Any, participation: Any, folder: s
 
 @about("strategy.needs_probabilities()", each=True)
 def check_probabilities_are_known(data: Any, participation: Any, devices: Any, strategy: Any, folder: str) -> Found:
-    """Reject a rule that needs the true participation probabilities p_i if they are unknown."""
-    if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
-        whose = "the probability of replying in time also depends on the devices"
-    elif _probabilities_unknown(data, participation, folder):
-        whose = f"participation of kind {participation.kind} does not provide these probabilities here"
+    """Reject a strategy that needs the clients' true participation probabilities if these are unknown."""
+    if devices is not None and devices.can_drop_clients:
+        reason = "the probability of replying in time also depends on the devices"
+    elif _are_probabilities_unknown(data, participation, folder):
+        reason = f"participation of kind {participation.kind} does not provide these probabilities here"
     else:
         return
     advice = "give a list with one probability per client, or `probabilities: estimated`"
-    text = f"{strategy.name} divides by each client's probability, but {whose}; {advice}"
+    text = f"{strategy.name} divides by each client's probability, but {reason}; {advice}"
     yield ("strategy", "probabilities"), text
 
 
-def _probabilities_unknown(data: Any, participation: Any, folder: str) -> bool:
+def _are_probabilities_unknown(data: Any, participation: Any, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
         return participation.kind in ("schedule", "trace")
-    # Use placeholder labels and a small population: neither decides whether p_i is known. Fall back to the true
-    # size if the config lists individual clients.
+    # Use placeholder labels and a small population: neither decides whether the probabilities are known. Fall back
+    # to the true size if the config lists individual clients.
     for size in (min(count, 1000), count):
         world = World(0, size, partial(_make_placeholder_labels, size), folder)
         if not any(True for _ in ask_config("participation", participation, world, participation.misfits)):
-            return _build_process(participation, world) is None
+            return _get_process_probabilities(participation, world) is None
     return False
 
 
@@ -117,7 +115,7 @@ def _make_placeholder_labels(num_clients: int) -> npt.NDArray[np.int64]:
     return np.ones((num_clients, 2), np.int64)
 
 
-def _build_process(participation: Any, world: World) -> Any:
+def _get_process_probabilities(participation: Any, world: World) -> Any:
     try:
         return participation.process(world).probabilities
     except ScenarioError:  # This separate error is reported when the run is assembled.
@@ -132,22 +130,22 @@ def check_client_optimizer(client: Any) -> Found:
 
 @lru_cache(maxsize=64)
 def _check_optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
-    known, usual = optimizers.catalogue(), get_defaults(LocalWork)
+    known, defaults = optimizers.catalogue(), get_defaults(LocalWork)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
-    own, found = optimizers.options(known[client.optimizer]), []
+    own, problems = optimizers.options(known[client.optimizer]), []
     for key in dict.fromkeys(name for cls in known.values() for name in optimizers.options(cls)):
-        if key not in own and getattr(client, key) != usual[key]:
-            homes = [word for word, cls in known.items() if key in optimizers.options(cls)]
-            listed = " and ".join(part for part in (", ".join(homes[:-1]), homes[-1]) if part)
-            found.append((key, f"is an option of {listed}; {client.optimizer} takes {', '.join(own)}"))
-    return (*found, *optimizers.chosen(client).problems())
+        if key not in own and getattr(client, key) != defaults[key]:
+            owners = [owner for owner, cls in known.items() if key in optimizers.options(cls)]
+            listed = " and ".join(part for part in (", ".join(owners[:-1]), owners[-1]) if part)
+            problems.append((key, f"is an option of {listed}; {client.optimizer} takes {', '.join(own)}"))
+    return (*problems, *optimizers.chosen(client).problems())
 
 
 @about("client")
 def check_client_fits_float32(client: Any) -> Found:
-    """Reject client settings that would become zero or infinite in float32, the precision of training."""
+    """Reject `client:` settings that would become zero or infinite in float32, the precision of training."""
     yield from check_float32_range(client, ("client",))
 
 
@@ -174,5 +172,5 @@ def check_float32_range(config: Any, path: tuple[str, ...] = ()) -> Iterator[tup
             if field.name not in _FLOAT64_KEYS and not isinstance(value, int | str | None):
                 yield from check_float32_range(value, (*path, field.name))
     elif isinstance(config, tuple | list):
-        for place, value in enumerate(config):
-            yield from check_float32_range(value, (*path, str(place)))
+        for index, value in enumerate(config):
+            yield from check_float32_range(value, (*path, str(index)))

@@ -1,4 +1,4 @@
-"""Check that custom local training (`client.work` or a Flower `client.app`) fits the rest of a scenario."""
+"""Check that user-defined local training (`client.work` or a Flower app) works with the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fedsim.scenario.checks.triggers import Found, about
 
 @about("client.app")
 def check_app_exists(client: Any, folder: str) -> Found:
-    """Check that the Flower app exists and has the given options."""
+    """Check that the Flower app in `client.app` exists and accepts the given options."""
     yield from ((("client", *key.split(".")), message) for key, message in client.problems_in(folder))
 
 
@@ -22,7 +22,7 @@ def _find_custom_training_key(client: Any) -> str | None:
 
 @about("client.app", "client.work")
 def check_custom_training_gossip(client: Any, strategy: Any) -> Found:
-    """Reject custom training in gossip, which has no server model to start from."""
+    """Reject user-defined local training with gossip, which has no server model for it to start from."""
     key = _find_custom_training_key(client)
     if key is not None and strategy.name == "gossip":
         yield (
@@ -33,7 +33,7 @@ def check_custom_training_gossip(client: Any, strategy: Any) -> Found:
 
 @about("client.app", "client.work")
 def check_custom_training_correction(client: Any, strategy: Any) -> Found:
-    """Reject a drift correction with custom training, because fedsim cannot modify its gradients."""
+    """Reject a client drift correction with user-defined local training, whose gradients fedsim cannot modify."""
     key = _find_custom_training_key(client)
     corrected = isinstance(strategy, Rule) and strategy.corrected_by() is not None
     if key is not None and corrected:
@@ -54,7 +54,7 @@ def check_custom_training_proximal_mu(client: Any, strategy: Any) -> Found:
 
 @about("client.app", each=True)
 def check_app_step_counts(client: Any, strategy: Any) -> Found:
-    """Reject a Flower app with a rule that must know each client's number of local steps."""
+    """Reject a Flower app with a strategy, such as FedNova, that must know each client's number of local steps."""
     if strategy.rule is not None and strategy.rule.needs_steps:
         text = "divides by each client's number of steps; choose another strategy"
         yield ("client", "app"), f"a Flower app chooses its own number of steps, but {strategy.rule.name} {text}"
@@ -62,9 +62,9 @@ def check_app_step_counts(client: Any, strategy: Any) -> Found:
 
 @about("client.work", each=True)
 def check_zeroth_order_strategy(client: Any, strategy: Any) -> Found:
-    """Reject zeroth-order training with a strategy that needs more than the update rebuilt from the scalars."""
+    """Reject zeroth-order training, which sends only scalars, with a strategy that needs models or extra vectors."""
     if client.work.restores and strategy.name == "stock":
-        text = "sends scalars, but a stock Flower strategy needs models; choose another strategy"
+        text = "sends scalars, but Flower's built-in strategies need models; choose another strategy"
         yield ("client", "work"), f"{client.work.name} {text}"
     elif client.work.restores and not getattr(strategy, "idle", True):
         text = (

@@ -1,4 +1,4 @@
-"""Check the limits of each engine and of Flower's built-in (stock) strategies."""
+"""Check a scenario against the limits of its execution engine and of Flower's built-in strategies (`stock`)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from fedsim.strategies.shorthands.fedprox import FedProx
 
 @about("engine.nodes")
 def check_node_count(data: Any, engine: Any) -> Found:
-    """Reject more nodes than clients."""
+    """Reject an `engine.nodes` (the number of client groups) that exceeds the number of clients."""
     if data.num_clients is not None and engine.nodes > data.num_clients:
         yield ("engine", "nodes"), f"must not exceed the number of clients ({data.num_clients}), got {engine.nodes}"
 
 
 @about("engine.hosts")
 def check_host_count(data: Any, engine: Any) -> Found:
-    """Reject more hosts than the default number of nodes."""
+    """Reject more worker processes (`engine.hosts`) than the default number of client groups (`engine.nodes`)."""
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
         text = (
@@ -30,7 +30,7 @@ def check_host_count(data: Any, engine: Any) -> Found:
 
 @about("engine.kind=flower")
 def check_flower_gossip(engine: Any, strategy: Any) -> Found:
-    """Reject gossip on Flower's engine, which has no channel between nodes."""
+    """Reject decentralized (gossip) training on Flower's engine, where clients cannot message each other."""
     if strategy.name == "gossip":
         text = "Flower's engine sends models only to the server, but gossip sends them between nodes; use serial or ray"
         yield ("engine", "kind"), text
@@ -38,7 +38,7 @@ def check_flower_gossip(engine: Any, strategy: Any) -> Found:
 
 @about("engine.kind=flower")
 def check_flower_memory_tier(engine: Any, memory: Any) -> Found:
-    """Reject disk storage of client updates on Flower's engine, which keeps them in its contexts."""
+    """Reject `memory.tier: disk` on Flower's engine, which keeps stored client updates in its `Context` objects."""
     if memory.tier == "disk":
         yield (
             ("memory", "tier"),
@@ -48,33 +48,33 @@ def check_flower_memory_tier(engine: Any, memory: Any) -> Found:
 
 @about("engine.kind=flower")
 def check_flower_probe(engine: Any, probe: Any) -> Found:
-    """Reject the probe on Flower's engine, whose messages cannot carry the probe's requests."""
+    """Reject the bias and variance probe on Flower's engine, whose messages cannot carry the probe's requests."""
     if probe is not None:
         yield ("probe",), "is not available on Flower's engine; use serial or ray, which give the same results"
 
 
 @about("strategy.name=stock")
 def check_stock_node_count(strategy: Any, data: Any, engine: Any) -> Found:
-    """Require one node per client, because a stock strategy treats each node as one client."""
+    """Require one node per client for Flower's built-in strategies, which treat each node as one client."""
     count = data.num_clients
     given = count if count is None else engine.nodes or min(DEFAULT_NODES, count)
     if given != count:
-        text = f"a stock Flower strategy needs one client per node: write nodes: {count}, got {given}"
+        text = f"a built-in Flower strategy needs one client per node: write nodes: {count}, got {given}"
         yield ("engine", "nodes"), text
 
 
 @about("strategy.name=stock")
 def check_stock_engine(strategy: Any, engine: Any) -> Found:
-    """Reject a stock strategy on Flower's engine, where its results are not known to be reproducible."""
+    """Reject Flower's built-in strategies on Flower's engine, where their results may not be reproducible."""
     if engine.kind == "flower":
-        yield ("engine", "kind"), "a stock Flower strategy is not reproducible on Flower's engine; use serial or ray"
+        yield ("engine", "kind"), "a built-in Flower strategy is not reproducible on Flower's engine; use serial or ray"
 
 
 @about("strategy.name=stock")
 def check_stock_checkpoint(strategy: Any, checkpoint: Any) -> Found:
-    """Reject checkpoints with a stock strategy, whose state fedsim cannot save."""
+    """Reject checkpoints with Flower's built-in strategies, whose state fedsim cannot save."""
     if checkpoint is not None:
-        yield ("checkpoint",), "the state of a stock Flower strategy cannot be saved; remove this section"
+        yield ("checkpoint",), "the state of a built-in Flower strategy cannot be saved; remove this section"
 
 
 @about("strategy.name=stock")
@@ -88,7 +88,7 @@ def check_stock_proximal_mu(strategy: Any, client: Any) -> Found:
 
 @about("client.proximal_mu", each=True)
 def check_fedprox_has_one_mu(strategy: Any, client: Any) -> Found:
-    """Reject a proximal term that is given twice, because the two would add up."""
+    """Reject `client.proximal_mu` with the FedProx strategy, because the two proximal terms would add up."""
     if isinstance(strategy.rule, FedProx):
         text = (
             f"fedprox has its own proximal_mu; remove this key and set strategy.proximal_mu to {client.proximal_mu:g}"
@@ -98,14 +98,14 @@ def check_fedprox_has_one_mu(strategy: Any, client: Any) -> Found:
 
 @about("client.carry_batches")
 def check_stock_carry_batches(strategy: Any, client: Any) -> Found:
-    """Reject `carry_batches` with a stock strategy, whose clients keep no state between rounds."""
+    """Reject `client.carry_batches` with Flower's built-in strategies, whose clients keep no state between rounds."""
     if strategy.name == "stock":
-        yield ("client", "carry_batches"), "clients of a stock Flower strategy keep no state; remove this key"
+        yield ("client", "carry_batches"), "clients of a built-in Flower strategy keep no state; remove this key"
 
 
 @about("model.buffers=local")
 def check_stock_buffers(model: Any, strategy: Any) -> Found:
-    """Reject local buffers with a stock strategy, whose clients keep no state between rounds."""
+    """Reject `model.buffers: local` with Flower's built-in strategies, whose clients keep no state between rounds."""
     if strategy.name == "stock":
         text = f"clients keep no state under Flower's {strategy.flower}; use average or frozen, or strategy: "
         yield ("model", "buffers"), text + "{name: fedavg}"

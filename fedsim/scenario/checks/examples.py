@@ -1,4 +1,4 @@
-"""Check that the dataset, the model and the data augmentation fit together."""
+"""Check that the dataset, the model and the data augmentation of a scenario are compatible with each other."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Any
 
 from fedsim.data.table import Table
 from fedsim.scenario.checks.consistency import ask_config, check_float32_range
-from fedsim.scenario.checks.goals import walk_processes
+from fedsim.scenario.checks.probe import walk_processes
 from fedsim.scenario.checks.triggers import Found, about
 
 IMAGE_SIDES = {"digits": 8, "cifar": 32}
-"""The side length of the images, for datasets in which it is fixed."""
+"""The width and height of the images in pixels, for the datasets in which they are fixed."""
 
 
 @about("data.problems_in")
 def check_data_files(data: Any, folder: str) -> Found:
-    """Run the dataset's own checks, for example that its files exist."""
+    """Run the validation that a dataset config defines, for example that its files exist."""
     yield from ask_config("data", data, folder)
 
 
@@ -25,6 +25,13 @@ def check_quadratic_needs_point(data: Any, model: Any) -> Found:
     """Require the model `point` for the dataset `quadratic`."""
     if model.name != "point":
         yield ("model", "name"), f"the dataset quadratic requires the model point, got {model.name}"
+
+
+@about("data.dataset=quadratic")
+def check_quadratic_has_no_batches(client: Any) -> Found:
+    """Reject mixed precision, gradient accumulation and activation checkpointing for the `quadratic` dataset."""
+    if client.memory_option is not None:
+        yield ("client", client.memory_option), "does not apply to the dataset quadratic; remove this key"
 
 
 @about("model.name=point")
@@ -36,7 +43,7 @@ def check_point_needs_quadratic(data: Any, model: Any) -> Found:
 
 @about("model.name=point")
 def check_point_dimension(data: Any, model: Any) -> Found:
-    """Check that the starting point has the same dimension as the centers."""
+    """Check that the `point` model starts with the same dimension as the centers of the `quadratic` dataset."""
     wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.starts[0])
     if wanted not in (None, given):
         yield ("model", "init"), f"has {given} numbers, but each center has {wanted}"
@@ -44,15 +51,17 @@ def check_point_dimension(data: Any, model: Any) -> Found:
 
 @about("data.dataset=quadratic")
 def check_participation_labels(data: Any, participation: Any) -> Found:
-    """Reject label-dependent participation for a dataset without labels."""
-    laws = (getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation))
-    if "label_dirichlet" in laws:
+    """Reject participation probabilities that depend on class labels if the dataset has no labels."""
+    distributions = (
+        getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation)
+    )
+    if "label_dirichlet" in distributions:
         yield ("participation", "probabilities"), "label_dirichlet needs a dataset with labels, and quadratic has none"
 
 
 @about("model.name=huggingface")
 def check_pretrained_model(data: Any, model: Any, folder: str) -> Found:
-    """Check the folder of a pretrained model, and that its head suits the columns of a table."""
+    """Check the folder of a pretrained Hugging Face model, and that its head matches the columns of the dataset."""
     yield from ask_config("model", model, folder)
     if not isinstance(data, Table) or (model.head == "image_classification" and not data.text_columns):
         return
@@ -72,7 +81,7 @@ def check_pretrained_model(data: Any, model: Any, folder: str) -> Found:
 
 @about("data.text", "data.prompt")
 def check_text_has_tokenizer(data: Any, model: Any) -> Found:
-    """Require a model with a tokenizer for a table of texts."""
+    """Require a model with a tokenizer if the dataset is a table with a text column."""
     if isinstance(data, Table) and model.name != "huggingface":
         text = "has no tokenizer for the table's text; use the model huggingface, or tokenize in a custom dataset"
         yield ("model", "name"), f"{model.name} {text}"
@@ -85,8 +94,8 @@ def check_image_size(data: Any, model: Any) -> Found:
     if data.dataset in ("synthetic", "quadratic"):
         yield ("model", "name"), f"{model.name} needs images, and {data.dataset} has none; use linear or mlp"
     elif side is not None and side < smallest:
-        text = f"{model.name} as given needs images of at least {smallest}x{smallest}, {data.dataset} has {side}x{side}"
-        yield ("model", "name"), text
+        text = f"{model.name} with these options needs images of at least {smallest}x{smallest} pixels"
+        yield ("model", "name"), f"{text}, but {data.dataset} has {side}x{side}"
 
 
 @about("model.convolves", "data.normalise", "client.augment")
@@ -104,19 +113,15 @@ def check_feature_scale(data: Any, model: Any, folder: str) -> Found:
 
 @about("data.divide_by", "data.centers", "model.init")
 def check_data_fits_float32(data: Any, model: Any) -> Found:
-    """Check that starting points, quadratic centers and `data.divide_by` are within the range of float32."""
+    """Check that `model.init`, `data.centers` and `data.divide_by` are within the range of float32."""
     for name in ("divide_by", "centers"):
-        yield from (
-            (("data", *keys), message) for keys, message in check_float32_range(getattr(data, name, None), (name,))
-        )
-    yield from (
-        (("model", *keys), message) for keys, message in check_float32_range(getattr(model, "init", None), ("init",))
-    )
+        yield from check_float32_range(getattr(data, name, None), ("data", name))
+    yield from check_float32_range(getattr(model, "init", None), ("model", "init"))
 
 
 @about("data.normalise")
 def check_normalization_channels(data: Any) -> Found:
-    """Require one mean per channel, if the dataset's number of channels is known."""
+    """Require one normalization mean per image channel, if the dataset's number of channels is known."""
     channels, mean = getattr(data, "channels", None), getattr(data.normalise, "mean", None)
     if channels is not None and mean is not None and len(mean) != channels:
         yield ("data", "normalise", "mean"), f"give one number per channel: expected {channels}, got {len(mean)}"
@@ -124,14 +129,14 @@ def check_normalization_channels(data: Any) -> Found:
 
 @about("client.augment")
 def check_augmentation(data: Any, client: Any) -> Found:
-    """Require images for augmentation. Datasets from files are checked when they are loaded."""
+    """Reject data augmentation for datasets without images. Datasets from files are checked when they are loaded."""
     if data.dataset in ("synthetic", "quadratic"):
         yield ("client", "augment"), f"needs images, and {data.dataset} has none; remove this key"
 
 
 @about("strategy.initialisation=independent")
 def check_independent_initialization(model: Any, strategy: Any) -> Found:
-    """Reject independent initialization together with initial weights from a file."""
+    """Reject independently initialized client models if the initial weights are loaded from a file."""
     if model.start_file is not None:
         text = "independent models cannot all start from `model.init.file`; write initialisation: common"
         yield ("strategy", "initialisation"), text

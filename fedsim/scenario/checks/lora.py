@@ -9,8 +9,8 @@ from fedsim.models.starting import Weights
 from fedsim.scenario.checks.triggers import Found, about
 
 METHOD = ("model", "lora", "method")
-_SPANS_ROUNDS = ("scaffnew", "amplified_scaffold")
-"""Corrections that move the whole model in selected rounds only."""
+_PERIODIC_CORRECTIONS = ("scaffnew", "amplified_scaffold")
+"""The drift corrections that update the whole model in selected rounds only."""
 
 
 @about("model.lora")
@@ -26,12 +26,12 @@ def check_lora_start(model: Any) -> Found:
 def check_moving_base(model: Any, strategy: Any) -> Found:
     """Require linear aggregation for LoRA methods that add the aggregation error to the base weights."""
     lora = find_lora(model)
-    if lora is not None and lora.moves_base and (why := _find_obstacle_to_exact_aggregation(strategy)):
+    if lora is not None and lora.moves_base and (reason := _explain_inexact_aggregation(strategy)):
         text = f"{lora.method} corrects the base weights so that the clients' models are aggregated exactly"
-        yield ("strategy",), f"model.lora.method: {text}, but {why}; use another strategy, or method: fedit or ffa"
+        yield ("strategy",), f"model.lora.method: {text}, but {reason}; use another strategy, or method: fedit or ffa"
 
 
-def _find_obstacle_to_exact_aggregation(strategy: Any) -> str | None:
+def _explain_inexact_aggregation(strategy: Any) -> str | None:
     rule = strategy.rule
     if rule is None:
         return f"{strategy.name} has no server with known aggregation weights"
@@ -52,19 +52,19 @@ def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
     if lora is None or rule is None or lora.variant.paused(1) is None:
         return
     name = getattr(rule.corrected_by(), "name", None)
-    if name in _SPANS_ROUNDS:
-        why = f"{name} must update both factors in certain rounds"
+    if name in _PERIODIC_CORRECTIONS:
+        reason = f"{name} must update both factors in certain rounds"
     elif rule.keeps_models:
-        why = f"under {strategy.name} the clients start from their own models, which differ in both factors"
+        reason = f"under {strategy.name} the clients start from their own models, which differ in both factors"
     else:
         return
-    text = f"{lora.method} averages one factor per round, but {why}"
+    text = f"{lora.method} averages one factor per round, but {reason}"
     yield ("strategy",), f"model.lora.method: {text}; use another strategy, or method: fedit or ffa"
 
 
 @about("model.lora")
 def check_paused_factor_with_custom_work(model: Any, client: Any) -> Found:
-    """Reject custom training for a method that decides in each round which factor trains."""
+    """Reject user-defined local training with a LoRA method that freezes one of the two factors in each round."""
     lora = find_lora(model)
     if lora is not None and lora.variant.paused(1) and not client.ours:
         text = f"{lora.method} freezes a factor in each round, but client.work and client.app decide what they train"

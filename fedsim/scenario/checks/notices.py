@@ -17,12 +17,27 @@ from fedsim.scenario.tree import find_nearest_node
 
 
 def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
-    """Return (section, reason) if it is certain that no client participates in any round, else None.
+    """Explain why a scenario would run without any participating client, if that is certain.
 
-    `num_clients` is the number of clients in the loaded data. It is used if the scenario does not give the number.
+    Parameters
+    ----------
+    scenario : the scenario to check.
+    num_clients : the number of clients in the loaded data. It is used if the scenario does not give the number.
+
+    Returns
+    -------
+    The responsible section of the scenario and the reason, or None if a client may take part.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}, "participation": {"kind": "schedule", "cohorts": [[]]}})
+    >>> why_nobody(scenario)
+    ('participation', 'every listed cohort is empty')
     """
     count = num_clients if scenario.num_clients is None else scenario.num_clients
-    # A buffered server waits for its updates, however many rounds that takes. If none can come, that is an error.
+    # A buffered server waits for its updates, however many rounds that takes. Another check rejects it if none arrive.
     if count is None or scenario.buffered is not None:
         return None
     world = World(scenario.seed, count, folder=scenario.folder)
@@ -30,7 +45,7 @@ def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str,
     return explain_absence(scenario.participation, scenario.devices, steps, world, scenario.rounds)
 
 
-def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, reason) for each option that has no effect in this scenario."""
     probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
     if probe is not None and probe.every > scenario.rounds:
@@ -38,28 +53,28 @@ def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], 
     if isinstance(uplink, Nothing) and uplink.feedback != "none":
         yield ("uplink", "feedback"), "has no effect, because codec is none"
     inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
-    half = inner is not None and (inner.memories or inner.corrected_by() is not None)
-    if not (rule.remembers or half or uplink or probe or scenario.compare):
-        for key, usual in get_defaults(MemoryOptions).items():
-            # The states of a personalization method lie in the same tier, but are always float32.
-            if getattr(scenario.memory, key) != usual and not (key == "tier" and scenario.personalization):
+    has_client_state = inner is not None and (inner.memories or inner.corrected_by() is not None)
+    if not (rule.remembers or has_client_state or uplink or probe or scenario.compare):
+        for key, default in get_defaults(MemoryOptions).items():
+            # The states of a personalization method use the same storage tier, but are always float32.
+            if getattr(scenario.memory, key) != default and not (key == "tier" and scenario.personalization):
                 yield ("memory", key), f"has no effect, because {rule.name} stores no client updates"
     if stop is not None and stop.worse_than and min(stop.worse_than)[0] > scenario.rounds:
         yield ("stop", "worse_than"), f"has no effect, because the run ends after {scenario.rounds} rounds"
     if stop is not None and stop.patience is not None:
         every = scenario.evaluate.every if str(stop.metric).startswith("test_") else 1
-        between = (scenario.rounds - 1) // every + len(stop.worse_than or ())
-        if stop.patience > between:
+        num_evaluations = (scenario.rounds - 1) // every + len(stop.worse_than or ())
+        if stop.patience > num_evaluations:
             yield (
                 ("stop", "patience"),
-                f"has no effect, because there are only {between} evaluations between the first and the last",
+                f"has no effect, because there are only {num_evaluations} evaluations between the first and the last",
             )
-    yield from ((("strategy", key), text) for key, text in _ineffective_strategy_options(rule))
+    yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
     yield from _find_server_mismatches(scenario)
 
 
 def _find_server_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield (key path, reason) for settings that do not act under the scenario's server as their names suggest."""
+    """Yield (key path, warning) for settings that act unexpectedly with a synchronous or an asynchronous server."""
     server, rule = scenario.buffered, scenario.strategy.rule
     trace_s = getattr(scenario.participation, "round_s", None)
     if server is None:
@@ -67,44 +82,44 @@ def _find_server_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...
             text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
             yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
     elif server.is_simulated and isinstance(trace_s, int | float) and trace_s != server.round_s:
-        text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} virtual seconds"
+        text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
         yield ("participation", "round_s"), f"{text}; set server.round_s to the same value to replay it in real time"
     elif server.arrivals is not None and scenario.devices is not None and scenario.devices.deadline_s is not None:
         yield ("devices", "deadline_s"), "has no effect, because `server.arrivals` lists the updates that arrive"
 
 
-def _ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:
+def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:
     """Yield (key, reason) for each option of a strategy that has no effect with its other options."""
     divides_by = getattr(rule, "normalise", "inverse_probability")
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
         yield "probabilities", f"is for `normalise: inverse_probability` and has no effect with {divides_by}"
 
 
-def _ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, reason) for each option without effect in the entries of `compare:`."""
     variants = scenario.origin.variants if scenario.origin is not None else ()
-    for one in variants:
-        for path, text in _ineffective_options(one.scenario):
-            if ".".join(path) in one.says:
-                yield ("compare", str(one.position), *path), text
-    rules, taken = scenario.compare or (), {one.position for one in variants}
-    places = (place for place in range(len(rules) + len(taken)) if place not in taken)
-    for place, rule in zip(places, rules, strict=False):
-        yield from ((("compare", str(place), key), text) for key, text in _ineffective_strategy_options(rule))
+    for variant in variants:
+        for path, text in _find_ineffective_options(variant.scenario):
+            if ".".join(path) in variant.says:
+                yield ("compare", str(variant.position), *path), text
+    rules, taken = scenario.compare or (), {variant.position for variant in variants}
+    indices = (index for index in range(len(rules) + len(taken)) if index not in taken)
+    for index, rule in zip(indices, rules, strict=False):
+        yield from ((("compare", str(index), key), text) for key, text in _find_ineffective_strategy_options(rule))
 
 
 def _has_character_tokens(data: object) -> bool:
-    """Return whether a dataset numbers the characters of a text."""
+    """Return whether a text dataset uses one token ID per character."""
     return not data.holds_ids if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
 
 
-def _ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield a warning if the scenario has a sweep, which a single run ignores."""
+def _find_ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield a warning if a scenario has a `sweep:` section, which a single run ignores."""
     search = scenario.origin.search if scenario.origin is not None else None
     if scenario.sweep or search is not None:
         count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.how.trials
-        what = "runs" if search is None else "trials"
-        yield ("sweep",), f"is ignored in a single run; `fedsim sweep` executes these {count:,} {what}"
+        unit = "runs" if search is None else "trials"
+        yield ("sweep",), f"is ignored in a single run; `fedsim sweep` executes these {count:,} {unit}"
 
 
 def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
@@ -114,6 +129,10 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     ----------
     scenario : the scenario to check.
     alone : whether the scenario is executed as a single run. If so, `sweep:` gets a warning and `compare:` is skipped.
+
+    Yields
+    ------
+    One `Problem` per warning, with the file, line and key of the setting.
 
     Examples
     --------
@@ -125,19 +144,18 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     """
     if scenario.origin is None:
         return
-    found, notices = (
-        why_nobody(scenario),
-        [*_ineffective_options(scenario), *(_ignored_sweep if alone else _ineffective_compare_options)(scenario)],
-    )
+    empty_run = why_nobody(scenario)
+    notices = list(_find_ineffective_options(scenario))
+    notices += _find_ignored_sweep(scenario) if alone else _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
         in_table = scenario.data.warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
         notices += [(("data", key), text) for key, text in in_table]
     if scenario.model.name == "huggingface" and _has_character_tokens(scenario.data):
         text = "the model gets one id per character, not the ids of its own tokenizer"
         notices.append((("data", "dataset"), f"{text}; for a pretrained model, use `dataset: table` with `text`"))
-    if found is not None:
-        section, why = found
-        notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {why}"))
+    if empty_run is not None:
+        section, reason = empty_run
+        notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {reason}"))
     for path, text in notices:
-        place, origin = find_nearest_node(scenario.origin.tree, path).place, scenario.origin
-        yield Problem(place.file or origin.file, place.line, place.column, ".".join(path), f"warning: {text}")
+        location, origin = find_nearest_node(scenario.origin.tree, path).place, scenario.origin
+        yield Problem(location.file or origin.file, location.line, location.column, ".".join(path), f"warning: {text}")

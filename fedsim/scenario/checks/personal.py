@@ -1,4 +1,4 @@
-"""Check that a personalization method fits the rest of a scenario."""
+"""Check that a personalization method is compatible with the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def check_personalization_training(personal: Any, client: Any) -> Found:
 
 @about("personal")
 def check_offline_training_has_rounds(personal: Any, server: Any) -> Found:
-    """Reject training in every round under a buffered server, whose clients do not work in rounds."""
+    """Reject an asynchronous server with a personalization method that trains every client in every round."""
     if personal.trains_offline and server is not None and server.kind == "buffered":
         text = f"{personal.method} trains every client in every round, but a buffered server has no common rounds"
         yield ("personal", "method"), f"{text}; use `server: {{kind: rounds}}`, or train only the participants"

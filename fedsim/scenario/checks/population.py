@@ -25,7 +25,7 @@ def check_listed_probabilities_fit(data: Any, strategy: Any) -> Found:
 
 @about("strategy.problems_in", each=True)
 def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Found:
-    """Run a strategy's own checks against the number of clients, such as the size of a gossip graph."""
+    """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if data.num_clients is not None:
         yield from ask_config("strategy", strategy, World(0, data.num_clients, folder=folder))
 
@@ -36,23 +36,23 @@ def check_devices_fit_population(data: Any, participation: Any, devices: Any, fo
     if data.num_clients is None:
         return
     yield from ask_config("devices", devices, World(0, data.num_clients, folder=folder))
-    picked = participation.select if isinstance(participation.select, Select) else participation
-    size = picked.size if isinstance(picked, Select | Uniform) else 0
+    selection = participation.select if isinstance(participation.select, Select) else participation
+    size = selection.size if isinstance(selection, Select | Uniform) else 0
     if devices.invited(size) > data.num_clients:
-        text = f"invites {devices.invite:g} x {size} clients, but there are {data.num_clients}"
+        text = f"invites {devices.invite:g} x {size} clients, but there are {data.num_clients}; lower it"
         yield ("devices", "invite"), text
 
 
 @about("strategy.needs_coins()", each=True)
 def check_participation_is_independent(participation: Any, devices: Any, strategy: Any) -> Found:
-    """Reject an option whose formula assumes independent participation if clients are not independent."""
+    """Reject a strategy option that assumes independent client participation if the scenario does not have it."""
     option = strategy.needs_coins()
-    if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
-        whose = "here the participants also depend on the devices"
+    if devices is not None and devices.can_drop_clients:
+        reason = "here the participants also depend on the devices"
     elif not is_independent_bernoulli(participation):
-        whose = f"participation of kind {participation.kind} is not independent here"
+        reason = f"participation of kind {participation.kind} is not independent here"
     else:
         return
     advice = "give `probabilities` as a list with one per client to use it as a heuristic"
-    text = f"{getattr(strategy, option)} assumes that clients participate independently, but {whose}; {advice}"
+    text = f"{getattr(strategy, option)} assumes that clients participate independently, but {reason}; {advice}"
     yield ("strategy", option), text

@@ -1,26 +1,65 @@
-"""Check that the probe can analyze the scenario's strategy and the strategies in `probe.family`."""
+"""Check that the probe, which estimates the bias and variance of the server's update, works with a scenario."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import is_dataclass
 from typing import Any
 
 import numpy as np
 
 from fedsim.core import ClientDots, Cohort, Dot, FedsimError, Population, Rule
 from fedsim.core.sums import DELTA, LOST
+from fedsim.participation import Participation
 from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 
 
+@about("probe")
+def check_probe_has_rule(probe: Any, strategy: Any) -> Found:
+    """Reject the bias and variance probe for a strategy that has no aggregation rule on a server."""
+    if not isinstance(strategy, Rule):
+        yield ("probe",), f"needs a server with an aggregation rule, but {strategy.name} has none; remove this section"
+
+
+@about("probe")
+def check_probe_participation(probe: Any, participation: Any) -> Found:
+    """Require random participation for the bias and variance probe, which resamples the participants of a round."""
+    fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
+    if fixed:
+        text = f"needs random participation, but kind: {fixed[0]} is fixed; use a random kind such as bernoulli"
+        yield ("probe",), text
+
+
+@about("probe")
+def check_probe_devices(probe: Any, devices: Any) -> Found:
+    """Reject deadlines and over-selection with the bias and variance probe, which does not simulate them."""
+    if devices is not None and devices.can_drop_clients:
+        text = "cannot be used with devices.deadline_s or devices.invite, which change the distribution of cohorts"
+        yield ("probe",), text
+
+
+def walk_processes(config: Any) -> Iterator[Participation]:
+    """Yield a participation config and all participation configs nested in it."""
+    if isinstance(config, Participation):
+        yield config
+    inner = config if isinstance(config, list | tuple) else vars(config).values() if is_dataclass(config) else ()
+    for value in inner:
+        yield from walk_processes(value)
+
+
 def find_probe_obstacle(rule: Any, population: Population) -> str | None:
-    """Return why a rule cannot be probed, or None. The probe collects only the clients' current and stored updates."""
+    """Return a reason if the probe cannot estimate the bias and variance of an aggregation rule, else None.
+
+    The probe collects only the clients' current and stored updates.
+    """
     if rule.keeps_models:
         return f"in {rule.name} clients train from their own models, so there is no full update at the server's model"
-    correction, nobody = rule.corrected_by(), Cohort(1, np.zeros(0, np.int64))
+    correction, empty_cohort = rule.corrected_by(), Cohort(1, np.zeros(0, np.int64))
     empty = np.zeros(0, np.float32)
-    asked = [*rule.ask(rule.start(empty, population), nobody).values()]
+    requests = [*rule.ask(rule.start(empty, population), empty_cohort).values()]
     if correction is not None and not correction.linear:
-        asked += correction.ask(correction.start(empty, population), nobody).values()
-    if all(one.of == DELTA or one.of.startswith(LOST) for one in asked):
+        requests += correction.ask(correction.start(empty, population), empty_cohort).values()
+    if all(request.of == DELTA or request.of.startswith(LOST) for request in requests):
         return None
     text = f"{rule.name} uses vectors other than the clients' current and stored updates"
     return f"{text}, which the probe does not collect"
@@ -28,11 +67,11 @@ def find_probe_obstacle(rule: Any, population: Population) -> str | None:
 
 @about("probe", each=True)
 def check_probed_strategy(probe: Any, strategy: Any) -> Found:
-    """Check that the probe can analyze the scenario's own strategy."""
+    """Check that the probe can estimate the bias and variance of the scenario's own strategy."""
     if not isinstance(strategy, Rule):
         return
     try:
-        text = find_probe_obstacle(strategy, _build_trial_population(strategy))
+        text = find_probe_obstacle(strategy, _build_dummy_population(strategy))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return
     if text is not None:
@@ -41,32 +80,37 @@ def check_probed_strategy(probe: Any, strategy: Any) -> Found:
 
 @about("probe.family")
 def check_probed_family(probe: Any) -> Found:
-    """Require linear rules without corrections, because the probe reuses the client updates of the actual run."""
+    """Require that the extra strategies in `probe.family` are linear in the client updates and correct no drift.
+
+    The probe reuses the client updates of the actual run for them.
+    """
     for number, rule in enumerate(probe.family):
-        why = ""
+        reason = ""
         if not isinstance(rule, Rule):
-            why = "has no server update to probe"
+            reason = "has no server update to probe"
         elif not rule.linear:
-            why = "is not linear in the clients' updates, so its update has no coefficients"
+            reason = "is not linear in the clients' updates, so its update has no coefficients"
         elif rule.corrected_by() is not None:
-            why = "uses a drift correction, which would change the clients' updates"
+            reason = "uses a drift correction, which would change the clients' updates"
         elif _requests_dot_products(rule):
-            why = (
+            reason = (
                 "adapts to the clients' updates, which strategies in probe.family do not receive; probe it in its "
                 "own run"
             )
-        if why:
-            yield ("probe", "family", str(number), "name"), f"{rule.name} {why}"
+        if reason:
+            yield ("probe", "family", str(number), "name"), f"{rule.name} {reason}"
 
 
-def _build_trial_population(rule: Rule) -> Population:
+def _build_dummy_population(rule: Rule) -> Population:
     ones = np.ones(trial_population_size(rule))
     return Population(ones.astype(np.int64), ones / len(ones), ones)
 
 
 def _requests_dot_products(rule: Rule) -> bool:
     try:
-        state = rule.start(np.zeros(0, np.float32), _build_trial_population(rule))
+        state = rule.start(np.zeros(0, np.float32), _build_dummy_population(rule))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return False
-    return any(isinstance(one, Dot | ClientDots) for one in rule.ask(state, Cohort(1, np.zeros(0, np.int64))).values())
+    return any(
+        isinstance(request, Dot | ClientDots) for request in rule.ask(state, Cohort(1, np.zeros(0, np.int64))).values()
+    )

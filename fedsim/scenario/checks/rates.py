@@ -17,15 +17,13 @@ def check_client_schedule(client: Any, rounds: Any) -> Found:
         last = float("inf")
     if client.lr <= LARGEST < last:
         key = "lr_decay" if client.schedule is None else "schedule"
-        text = (
-            f"the rate grows beyond {LARGEST:.2g}, the float32 limit, in {rounds:,} rounds, starting from {client.lr:g}"
-        )
-        yield ("client", key), text
+        text = f"the learning rate grows beyond {LARGEST:.2g}, the float32 limit, in {rounds:,} rounds"
+        yield ("client", key), f"{text}, starting from {client.lr:g}"
 
 
 @about("strategy.server_schedule", each=True)
 def check_server_schedule(strategy: Any, rounds: Any) -> Found:
-    """Reject a server schedule that counts local steps or overflows float32."""
+    """Reject a server learning rate schedule that counts local steps or grows beyond the range of float32."""
     if strategy.server_schedule.by == "step":
         text = "cannot count local steps, because the server takes one step per round; use `round`"
         yield ("strategy", "server_schedule", "by"), text
@@ -35,5 +33,5 @@ def check_server_schedule(strategy: Any, rounds: Any) -> Found:
     except OverflowError:
         largest = float("inf")
     if largest > LARGEST:
-        text = f"the rate grows beyond {LARGEST:.2g}, the float32 limit, in {rounds:,} rounds"
+        text = f"the learning rate grows beyond {LARGEST:.2g}, the float32 limit, in {rounds:,} rounds"
         yield ("strategy", "server_schedule"), text

@@ -1,6 +1,6 @@
-"""Read a hyperparameter search, `sweep: {search: tpe, ...}`, whose trials sample values from ranges and lists.
+"""Parse the settings of a hyperparameter search, such as `sweep: {search: tpe, client.lr: {low: 0.01, high: 1}}`.
 
-The search options and the ranges share the `sweep:` mapping with the lists of a grid. This module separates them.
+The `sweep:` mapping mixes search options, ranges and lists of values. This module separates them.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ Count = Annotated[int, Ge(1)]
 
 @dataclass(frozen=True, kw_only=True)
 class SearchRange:
-    """The numbers from `low` to `high`, inclusive. Only integers are sampled if the key requires them."""
+    """The range of values that a hyperparameter search samples from. Integer keys get only integers."""
 
     low: float
-    """The lower bound."""
+    """The smallest value that the search can sample."""
     high: float
-    """The upper bound."""
+    """The largest value that the search can sample."""
     log: bool = False
     """Whether to sample on a logarithmic scale, as is usual for learning rates."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid bounds."""
+        """Yield (key, error message) if a search range is empty, or is logarithmic but not positive."""
         if not self.low < self.high:
             yield "high", f"must be greater than low, {self.low:g}; got {self.high:g}"
         if self.log and self.low <= 0:
@@ -42,100 +42,102 @@ class SearchOptions:
     """The options of a hyperparameter search. All other keys are dotted scenario keys with a range or a list."""
 
     search: Literal["tpe", "random"]
-    """`tpe` is Optuna's tree-structured Parzen estimator (Bergstra et al. 2011), which learns from earlier trials.
-    `random` samples independently.
-    """
+    """The search algorithm. `tpe` is Optuna's tree-structured Parzen estimator (Bergstra et al. 2011), which learns
+    from earlier trials. `random` samples each trial independently."""
     trials: Count = 50
-    """The number of trials."""
+    """The number of hyperparameter combinations (trials) to try."""
     metric: Annotated[str, MinLen(1)] | None = None
-    """The metric whose final value is optimized, in its natural direction. The default is accuracy, or else the loss.
-    """
+    """The metric whose final value the search optimizes: it maximizes an accuracy and minimizes a loss. The default is
+    the accuracy if there is one, and otherwise the loss."""
     batch: Count = 10
-    """The number of trials that are sampled and trained together. Only later batches learn from them, so this number
-    affects the result.
-    """
+    """The number of trials that are sampled and trained together. Only later batches learn from their results, so this
+    number affects the outcome of the search."""
     prune: bool = True
-    """Stop a trial that is worse than the median of the finished trials at the same round. Ignored with several seeds.
-    """
+    """Whether to stop a trial early if it is worse than the median of the finished trials at the same round. It is
+    ignored with several seeds."""
 
 
 @dataclass(frozen=True)
 class ParsedSearch:
-    """A parsed search: its options, the ranges and lists by dotted key, and the seeds of each trial."""
+    """A parsed hyperparameter search: its options, its search space by dotted key, and the seeds of each trial."""
 
     how: SearchOptions
     axes: Mapping[str, SearchRange | tuple[Any, ...]]
     seeds: tuple[int, ...] | None
     ends: tuple[tuple[str, Node], ...]
-    """The bounds of each range and all values of each list, with their locations. Each must give a valid scenario."""
+    """The bounds of each range and all values of each list in the search space. Each must give a valid scenario."""
 
     @property
     def ranges(self) -> dict[str, tuple[Any, ...]]:
-        """The keys that have a range, each mapped to an empty tuple."""
+        """The keys of the search space that have a range and not a list, each mapped to an empty tuple."""
         return {key: () for key, axis in self.axes.items() if isinstance(axis, SearchRange)}
 
 
 def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[MappingNode, ParsedSearch | None]:
-    """Return the tree with only the lists left under `sweep:`, and the search (None if absent or invalid)."""
-    swept = tree.entries.get("sweep")
-    if swept is None or not isinstance(swept.node, MappingNode):
+    """Separate a hyperparameter search from a parsed scenario.
+
+    Return the scenario with only the lists left under `sweep:`, and the search (None if it is absent or invalid).
+    """
+    sweep_entry = tree.entries.get("sweep")
+    if sweep_entry is None or not isinstance(sweep_entry.node, MappingNode):
         return tree, None
-    known, entries = get_config_keys(SearchOptions), swept.node.entries
+    known, entries = get_config_keys(SearchOptions), sweep_entry.node.entries
     if "search" not in entries:
-        return _reject_search_options(tree, swept, report), None
-    own = MappingNode({key: entry for key, entry in entries.items() if key in known}, swept.node.place)
-    how = read_config(own, SearchOptions, ("sweep",), swept.key, report, {})
-    axes: dict[str, Any] = {}
-    ends: list[tuple[str, Node]] = []
+        return _reject_search_options(tree, sweep_entry, report), None
+    option_keys = MappingNode({key: entry for key, entry in entries.items() if key in known}, sweep_entry.node.place)
+    options = read_config(option_keys, SearchOptions, ("sweep",), sweep_entry.key, report, {})
+    search_space: dict[str, Any] = {}
+    values_to_validate: list[tuple[str, Node]] = []
     lists: dict[str, MappingEntry] = {}
     for key, entry in entries.items():
         if key in known:
             continue
         if isinstance(entry.node, MappingNode):
-            axes[key] = read_config(entry.node, SearchRange, ("sweep", key), entry.key, report, {})
-            ends += [(key, entry.node.entries[end].node) for end in ("low", "high") if end in entry.node.entries]
+            search_space[key] = read_config(entry.node, SearchRange, ("sweep", key), entry.key, report, {})
+            values_to_validate += [
+                (key, entry.node.entries[end].node) for end in ("low", "high") if end in entry.node.entries
+            ]
         else:
             lists[key] = entry
             if isinstance(entry.node, ListNode):
-                axes[key] = tuple(to_plain_value(item) for item in entry.node.items)
-                ends += [(key, item) for item in entry.node.items]
-    if not axes and not lists:
+                search_space[key] = tuple(to_plain_value(item) for item in entry.node.items)
+                values_to_validate += [(key, item) for item in entry.node.items]
+    if not search_space and not lists:
         report.add(
-            swept.key, ("sweep",), "give a key to search, for example client.lr: {low: 0.001, high: 1, log: true}"
+            sweep_entry.key, ("sweep",), "give a key to search, for example client.lr: {low: 0.001, high: 1, log: true}"
         )
-    kept = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
-    if lists:
-        kept["sweep"] = MappingEntry(swept.key, MappingNode(lists, swept.node.place))
-    rest = MappingNode(kept, tree.place)
-    if how is INVALID or INVALID in axes.values():
+    rest = _replace_sweep(tree, sweep_entry, lists)
+    if options is INVALID or INVALID in search_space.values():
         return rest, None
-    seeds = axes.pop("seed", None)
-    if isinstance(seeds, SearchRange) or (seeds is not None and not axes):
+    seeds = search_space.pop("seed", None)
+    if isinstance(seeds, SearchRange) or (seeds is not None and not search_space):
         report.add(
             entries["seed"].key,
             ("sweep", "seed"),
             "the seed cannot be a search range; give a list of seeds, all of which run in each trial",
         )
         return rest, None
-    return rest, ParsedSearch(how, axes, seeds, tuple(ends))
+    return rest, ParsedSearch(options, search_space, seeds, tuple(values_to_validate))
 
 
-def _reject_search_options(tree: MappingNode, swept: MappingEntry, report: ValidationContext) -> MappingNode:
+def _reject_search_options(tree: MappingNode, sweep_entry: MappingEntry, report: ValidationContext) -> MappingNode:
     """Report and remove the search options and ranges in a `sweep:` that has no `search` key."""
-    assert isinstance(swept.node, MappingNode), "checked by the caller"
+    assert isinstance(sweep_entry.node, MappingNode), "checked by the caller"
     known = {*get_config_keys(SearchOptions)}
-    astray = {
+    misplaced = {
         key: entry
-        for key, entry in swept.node.entries.items()
+        for key, entry in sweep_entry.node.entries.items()
         if key in known or (isinstance(entry.node, MappingNode) and {"low", "high"} & {*entry.node.entries})
     }
-    for key, entry in astray.items():
+    for key, entry in misplaced.items():
         report.add(
             entry.key, ("sweep", key), "is valid only in a hyperparameter search; add `search: tpe` or `search: random`"
         )
-    if not astray:
-        return tree
-    kept = {key: entry for key, entry in swept.node.entries.items() if key not in astray}
+    grid = {key: entry for key, entry in sweep_entry.node.entries.items() if key not in misplaced}
+    return _replace_sweep(tree, sweep_entry, grid) if misplaced else tree
+
+
+def _replace_sweep(tree: MappingNode, sweep_entry: MappingEntry, lists: Mapping[str, MappingEntry]) -> MappingNode:
     entries = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
-    grid = {"sweep": MappingEntry(swept.key, MappingNode(kept, swept.node.place))} if kept else {}
+    grid = {"sweep": MappingEntry(sweep_entry.key, MappingNode(lists, sweep_entry.node.place))} if lists else {}
     return MappingNode(entries | grid, tree.place)

@@ -1,4 +1,4 @@
-"""Check that the other sections are compatible with a buffered (asynchronous) server."""
+"""Check that the sections of a scenario are compatible with an asynchronous (buffered) server."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from fedsim.scenario.checks.triggers import Found, about
 
 BUFFERED = "server.kind=buffered"
 ALL_ROUNDS = 10**9
-"""Stands for all rounds of a participation process, because a server step can last any number of them."""
+"""A round count that means "no limit". One asynchronous server step can span any number of participation rounds."""
 
 
 @about(BUFFERED)
 def check_server_fits_population(data: Any, server: Any, folder: str) -> Found:
-    """Check the concurrency, the listed clients and the schedule file against the number of clients."""
+    """Check an asynchronous server's concurrency and listed arrivals against the number of clients."""
     if data.num_clients is not None:
         yield from ask_config("server", server, World(0, data.num_clients, folder=folder))
 
 
 @about(BUFFERED)
 def check_arrivals_cover_rounds(server: Any, rounds: int) -> Found:
-    """Check that an explicit schedule lists every server step."""
+    """Check that `server.arrivals` lists at least as many server steps as the scenario has rounds."""
     if server.arrivals is not None and rounds > len(server.arrivals):
         yield ("rounds",), f"must not exceed the {len(server.arrivals)} server steps of server.arrivals, got {rounds}"
 
 
 @about(BUFFERED)
 def check_updates_can_arrive(server: Any, devices: Any, faults: Any) -> Found:
-    """Reject over-selection, and faults that lose every update."""
+    """Reject over-selection with an asynchronous server, and injected faults that lose every update."""
     if devices is not None and devices.invite > 1:
         yield (
             ("devices", "invite"),
@@ -46,18 +46,18 @@ def check_updates_can_arrive(server: Any, devices: Any, faults: Any) -> Found:
 def check_some_client_delivers(
     seed: int, data: Any, server: Any, participation: Any, devices: Any, client: Any, folder: str
 ) -> Found:
-    """Reject availability and deadlines under which no update ever arrives."""
+    """Reject availability and deadlines under which an asynchronous server would never receive an update."""
     if not server.is_simulated or data.num_clients is None:
         return
     world = World(seed, data.num_clients, folder=folder)
-    if (found := explain_absence(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
-        section, why = found
-        yield ("server", "buffer"), f"the buffer can never fill, because of `{section}`: {why}"
+    if (explanation := explain_absence(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
+        section, reason = explanation
+        yield ("server", "buffer"), f"the buffer can never fill, because of `{section}`: {reason}"
 
 
 @about(BUFFERED)
 def check_lora_method_is_buffered(server: Any, model: Any) -> Found:
-    """Reject LoRA methods that are exact only if all clients of a step start from the same factors."""
+    """Reject an asynchronous server with LoRA methods that need all clients to start from the same model."""
     lora = find_lora(model)
     if lora is not None and (lora.moves_base or lora.variant.paused(1) != lora.variant.paused(2)):
         text = (
@@ -68,7 +68,7 @@ def check_lora_method_is_buffered(server: Any, model: Any) -> Found:
 
 @about(BUFFERED, each=True)
 def check_strategy_is_buffered(server: Any, strategy: Any) -> Found:
-    """Reject strategies that need synchronous rounds, and options that need the probabilities of a round."""
+    """Reject an asynchronous server with strategies that need synchronous rounds or per-round probabilities."""
     remedy = "use `server: {kind: rounds}` or another strategy"
     name = strategy.name
     if not isinstance(strategy, Rule):
@@ -83,7 +83,7 @@ def check_strategy_is_buffered(server: Any, strategy: Any) -> Found:
             f"{name} with this correction needs synchronous rounds: {correction.everybody}; {remedy}",
         )
     if getattr(strategy, "dp_delta", None) is not None:
-        text = "the accountant needs a known sampling distribution, which a buffer does not have; remove this key"
+        text = "privacy accounting needs a known sampling distribution, which a buffer lacks; remove this key"
         yield ("strategy", "dp_delta"), text
     # Listed arrivals may repeat the participation process. This is checked when the run is assembled.
     if server.arrivals is None and strategy.needs_probabilities():

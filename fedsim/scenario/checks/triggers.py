@@ -1,4 +1,4 @@
-"""The `about` decorator, which registers a check and names the settings that trigger it.
+"""A decorator that registers a scenario check and names the settings that trigger it.
 
     @about("client.clip_update")
     def check_clipping_has_server(strategy, client):
@@ -27,20 +27,24 @@ F = TypeVar("F", bound=Callable[..., Found])
 
 @dataclass(frozen=True)
 class CheckTrigger:
-    """A trigger: a section that is present, a key with a non-empty, non-default value, or a key that equals `word`."""
+    """A condition on a scenario's settings under which a check runs.
+
+    It matches a section that is present, a key with a non-empty and non-default value, or a key that equals `word`.
+    """
 
     section: str
     key: str = ""
     word: str = ""
     is_method: bool = False
-    """Whether the key is a method, whose return value is tested."""
+    """Whether the trigger names a method of the section's config, whose return value is then tested."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """A check, which runs if one of its `topics` matches and all sections that it `needs` are valid.
+    """A function that validates a scenario, with the triggers that activate it and the sections that it needs.
 
-    If `each` is True, the check also runs for each strategy under `compare:`.
+    It runs if a trigger matches and all needed sections are valid. With `each`, it also runs for each strategy under
+    `compare:`.
     """
 
     asks: Callable[..., Found]
@@ -49,46 +53,49 @@ class Check:
     each: bool
 
 
-def about(*topics: str, each: bool = False) -> Callable[[F], F]:
-    """Register a check that runs if any of the topics matches.
+def about(*triggers: str, each: bool = False) -> Callable[[F], F]:
+    """Return a decorator that registers a scenario check, which runs if any of the triggers matches.
 
-    A topic has the form `section`, `section.key`, `section.key=value` or `section.method()`.
-    A method is called only on concrete classes, not on the base classes in `fedsim.core.contracts`.
+    A trigger has the form `section`, `section.key`, `section.key=value` or `section.method()`. A method is called only
+    on concrete classes, not on the base classes in `fedsim.core.contracts`. With `each`, the check also runs for each
+    strategy under `compare:`.
     """
 
-    def noted(check: F) -> F:
+    def register(check: F) -> F:
         check.__dict__["check"] = Check(
-            check, tuple(signature(check).parameters), tuple(map(_parse_topic, topics)), each
+            check, tuple(signature(check).parameters), tuple(map(_parse_trigger, triggers)), each
         )
         return check
 
-    return noted
+    return register
 
 
-def _parse_topic(text: str) -> CheckTrigger:
-    key, _, word = text.partition("=")
+def _parse_trigger(text: str) -> CheckTrigger:
+    key, _, value = text.partition("=")
     section, _, inner = key.partition(".")
-    return CheckTrigger(section, inner.removesuffix("()"), word, inner.endswith("()"))
+    return CheckTrigger(section, inner.removesuffix("()"), value, inner.endswith("()"))
 
 
 def trial_population_size(rule: Any) -> int:
-    """Return the number of clients with which to test a rule: the length of its list of probabilities, or two."""
+    """Return the number of clients for a dry run of an aggregation rule: one per listed probability, or else two."""
     listed = getattr(rule, "probabilities", None)
     return len(listed) if isinstance(listed, tuple) else 2
 
 
 @cache
 def list_checks() -> tuple[Check, ...]:
-    """Return all checks in this package, ordered by module."""
+    """Find and return all registered scenario checks, ordered by module."""
     package = __name__.rpartition(".")[0]
-    modules = [import_module(found.name) for found in walk_packages(import_module(package).__path__, f"{package}.")]
+    modules = [import_module(info.name) for info in walk_packages(import_module(package).__path__, f"{package}.")]
     members = (member for module in modules for member in vars(module).values() if callable(member))
     return tuple(dict.fromkeys(member.check for member in members if isinstance(getattr(member, "check", None), Check)))
 
 
 @cache_per_class
 def get_defaults(cls: type) -> Mapping[str, Any]:
-    """Return the defaults of a config's keys."""
-    found = {f.name: f.default for f in fields(cls)} if is_dataclass(cls) else {}
-    made = {f.name: f.default_factory() for f in fields(cls) if f.default_factory is not MISSING} if found else {}
-    return {name: value for name, value in (found | made).items() if value is not MISSING}
+    """Return the default value of each field of a config class that has one."""
+    defaults = {f.name: f.default for f in fields(cls)} if is_dataclass(cls) else {}
+    from_factories = (
+        {f.name: f.default_factory() for f in fields(cls) if f.default_factory is not MISSING} if defaults else {}
+    )
+    return {name: value for name, value in (defaults | from_factories).items() if value is not MISSING}

@@ -1,4 +1,4 @@
-"""Check that update compression (`uplink:`) fits the rest of a scenario."""
+"""Check that update compression (`uplink:`) is compatible with the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from fedsim.scenario.checks.triggers import Found, about
 
 LINEAR = ("linear", "linear-regression")
 MANY = 1 << 40
-"""More entries than any model has. A codec that keeps this many keeps every vector complete."""
+"""A vector size larger than any model. A codec that keeps all entries of such a vector does not sparsify."""
 
 
 @about("uplink", each=True)
 def check_uplink_has_a_server(uplink: Any, strategy: Any) -> Found:
-    """Reject compression in gossip and with stock Flower strategies, where clients send models instead of updates."""
+    """Reject compression with gossip and with Flower's built-in strategies, whose clients send whole models."""
     if strategy.name == "gossip":
         yield ("uplink",), "compresses updates sent to a server, but gossip has no server; remove this section"
     if strategy.name == "stock":
-        text = "a stock Flower strategy needs whole models, not compressed updates; remove this section"
+        text = "a built-in Flower strategy needs whole models, not compressed updates; remove this section"
         yield ("uplink",), text
 
 
 @about("uplink", each=True)
 def check_uplink_divided_sums(uplink: Any, strategy: Any) -> Found:
-    """Reject sparsification if the rule divides one sum by another, because the two would keep different entries."""
+    """Reject sparsification with Fisher-weighted averaging, whose two sums would keep different entries."""
     if getattr(strategy, "informed", False) and not uplink.whole(MANY):
         text = f"{strategy.name} divides two sums entry by entry, but {uplink.codec} compresses them separately"
         yield ("uplink", "codec"), f"{text}; remove the uplink section"
@@ -31,7 +31,7 @@ def check_uplink_divided_sums(uplink: Any, strategy: Any) -> Found:
 
 @about("uplink")
 def check_uplink_probe(uplink: Any, probe: Any) -> Found:
-    """Reject the probe with compression: the probe works on projections of updates, and codecs are not linear."""
+    """Reject the bias and variance probe with compression, because the probe needs operations that are linear."""
     if probe is not None:
         text = "cannot be combined with uplink, because codecs are not linear in the updates; remove one of them"
         yield ("probe",), text
@@ -39,10 +39,10 @@ def check_uplink_probe(uplink: Any, probe: Any) -> Found:
 
 @about("uplink.weights")
 def check_uplink_weights(uplink: Any, data: Any, model: Any) -> Found:
-    """Check that the EF21-W weights are given for every client or can be computed."""
+    """Check that the client weights for EF21-W error feedback are given for every client or can be computed."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):
-        yield ("uplink", "weights"), f"has {len(weights)} entries for {data.num_clients} clients"
+        yield ("uplink", "weights"), f"has {len(weights)} entries for {data.num_clients} clients; give one per client"
     if weights == "smoothness" and data.dataset != "quadratic" and model.name not in LINEAR:
         text = f"is computed for quadratic data and linear models, not for {model.name}; list a weight for each client"
         yield ("uplink", "weights"), text

@@ -1,4 +1,4 @@
-"""Read the variants under `compare:`. A variant has a name and overrides keys of the scenario, possibly dotted.
+"""Parse the variants under `compare:`. A variant is a named copy of the scenario with some keys overridden.
 
 An entry with a scenario key next to its name is a variant; any other entry is a strategy. A variant that is named after
 a strategy and has no `strategy:` key uses that strategy, with the options given in the entry: `{name: fedstale, beta:
@@ -31,7 +31,7 @@ FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",
     "compare": "a variant is a single entry of a comparison",
     "sweep": "a variant is a single entry of a comparison",
-    "card": "a card is about the whole comparison",
+    "card": "`card:` describes the whole comparison",
     "figure": "a figure shows the whole comparison",
     "folder": "relative paths are resolved against the scenario's folder",
 }
@@ -42,7 +42,7 @@ MAX_NAME = 200
 
 @dataclass(frozen=True)
 class RawVariant:
-    """A variant before validation: its index in the list, its name, and its overrides.
+    """An entry of `compare:` that overrides scenario keys, before validation: its index, name and overrides.
 
     `method` is True if the variant is named after its strategy and gives that strategy's options next to the name.
     """
@@ -55,20 +55,20 @@ class RawVariant:
 
     @property
     def overridden_keys(self) -> tuple[str, ...]:
-        """The dotted keys that the variant sets, except the name of its strategy."""
-        said = (key for key, _ in _iterate_leaves(self.values))
-        return tuple(key for key in said if key not in STRATEGY_KEYS)
+        """The dotted scenario keys that this entry of `compare:` overrides, except the name of its strategy."""
+        keys = (key for key, _ in _iterate_leaves(self.values))
+        return tuple(key for key in keys if key not in STRATEGY_KEYS)
 
     def key_in_compare(self, key: str) -> str:
-        """Convert a key of the variant's scenario to the corresponding key under `compare:`, for error messages."""
-        own = key.removeprefix("strategy").removeprefix(".") if self.method else key
-        return f"compare.{self.position}{'.' if own else ''}{own}"
+        """Convert a scenario key to its location in this entry of `compare:`, for error messages."""
+        relative_key = key.removeprefix("strategy").removeprefix(".") if self.method else key
+        return f"compare.{self.position}{'.' if relative_key else ''}{relative_key}"
 
 
 def extract_variants(
     tree: MappingNode, sections: Mapping[str, ConfigKey], report: ValidationContext
 ) -> tuple[MappingNode, tuple[RawVariant, ...], tuple[int, ...]]:
-    """Separate the variants from the strategies under `compare:`.
+    """Split the entries of `compare:` into plain strategies and variants, which override other scenario keys.
 
     Return the tree without the variants, the variants, and the original indices of the remaining strategies. `sections`
     are the keys of a scenario.
@@ -77,50 +77,50 @@ def extract_variants(
     if listed is None or not isinstance(listed.node, ListNode):
         return tree, (), ()
     strategies = get_allowed_values(sections["strategy"].annotation)
-    own = to_plain_value(find_node(tree, ("strategy", "name")) or ScalarNode(strategies.otherwise, tree.place))
-    kept: dict[int, Node] = {}
-    found: list[RawVariant] = []
+    own_strategy = to_plain_value(find_node(tree, ("strategy", "name")) or ScalarNode(strategies.otherwise, tree.place))
+    plain_strategies: dict[int, Node] = {}
+    variants: list[RawVariant] = []
     for position, node in enumerate(listed.node.items):
         options = _find_strategy_options(node, strategies, report.folder)
         if not isinstance(node, MappingNode) or not _is_variant(node, options, strategies, sections):
-            kept[position] = node
+            plain_strategies[position] = node
             continue
-        one = _read(position, node, options, sections, report)
-        if one is not None and options is None and not STRATEGY_KEYS & {*node.entries}:
-            _reject_misleading_name(one, str(own), strategies, report)
-        found += [] if one is None else [one]
-    if len(kept) == len(listed.node.items):
-        return tree, (), tuple(kept)
-    for number, one in enumerate(found):
-        if any(one.name == other.name for other in found[:number]):
+        variant = _parse_variant(position, node, options, sections, report)
+        if variant is not None and options is None and not STRATEGY_KEYS & {*node.entries}:
+            _reject_misleading_name(variant, str(own_strategy), strategies, report)
+        variants += [] if variant is None else [variant]
+    if len(plain_strategies) == len(listed.node.items):
+        return tree, (), tuple(plain_strategies)
+    for number, variant in enumerate(variants):
+        if any(variant.name == other.name for other in variants[:number]):
             report.add(
-                one.place,
-                ("compare", str(one.position), "name"),
-                f"{format_value(one.name)} is listed twice; remove the duplicate",
+                variant.place,
+                ("compare", str(variant.position), "name"),
+                f"{format_value(variant.name)} is listed twice; remove the duplicate",
             )
     entries = {key: entry for key, entry in tree.entries.items() if key != "compare"}
-    if kept:
-        entries["compare"] = MappingEntry(listed.key, ListNode(tuple(kept.values()), listed.node.place))
-    return MappingNode(entries, tree.place), tuple(found), tuple(kept)
+    if plain_strategies:
+        entries["compare"] = MappingEntry(listed.key, ListNode(tuple(plain_strategies.values()), listed.node.place))
+    return MappingNode(entries, tree.place), tuple(variants), tuple(plain_strategies)
 
 
 def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -> Mapping[str, ConfigKey] | None:
-    """Return the options of the strategy that an entry is named after, or None if the name is not a strategy."""
-    named = node.entries.get("name") if isinstance(node, MappingNode) else None
-    word = named.node.value if named is not None and isinstance(named.node, ScalarNode) else None
-    chosen = strategies.choose_class({"name": word}, folder) if word is not None else None
+    """Return the options of the strategy that a `compare:` entry is named after, or None if there is none."""
+    name_entry = node.entries.get("name") if isinstance(node, MappingNode) else None
+    name = name_entry.node.value if name_entry is not None and isinstance(name_entry.node, ScalarNode) else None
+    chosen = strategies.choose_class({"name": name}, folder) if name is not None else None
     if chosen is not None:
         return get_config_keys(chosen)
     # Treat text that looks like a plugin reference as one, so that its error is reported. "K: 5" and "lr:high" are
     # names.
-    module, _, plugin_ref = str(word).partition(":")
-    spelt = all(part.isidentifier() for part in (*module.split("."), *plugin_ref.split(".")))
-    meant = isinstance(word, PythonObject) or ".py" in module or (spelt and ("." in module or plugin_ref[:1].isupper()))
-    return (
-        {}
-        if meant and strategies.extension_point is not None and strategies.extension_point.is_plugin_name(word)
-        else None
+    module, _, plugin_ref = str(name).partition(":")
+    has_identifiers = all(part.isidentifier() for part in (*module.split("."), *plugin_ref.split(".")))
+    looks_like_plugin = (
+        isinstance(name, PythonObject)
+        or ".py" in module
+        or (has_identifiers and ("." in module or plugin_ref[:1].isupper()))
     )
+    return {} if looks_like_plugin and strategies.is_plugin_name(name) else None
 
 
 def _is_variant(
@@ -139,56 +139,64 @@ def _get_section_name(key: str) -> str:
     return key.partition(".")[0]
 
 
-def _read(
+def _parse_variant(
     position: int,
     node: MappingNode,
     options: Mapping[str, ConfigKey] | None,
     sections: Mapping[str, ConfigKey],
     report: ValidationContext,
 ) -> RawVariant | None:
-    """Return a variant, or report its problems and return None if its name or keys are invalid."""
-    path, sound = ("compare", str(position)), True
-    method = options is not None and not STRATEGY_KEYS & {*node.entries}
-    own = options if options is not None and method else {}
-    values = {key: entry for key, entry in node.entries.items() if key != "name" and key not in own}
+    """Parse an entry of `compare:` that overrides scenario keys. Report errors and return None if it is invalid."""
+    path, valid = ("compare", str(position)), True
+    named_after_strategy = options is not None and not STRATEGY_KEYS & {*node.entries}
+    strategy_keys = options if options is not None and named_after_strategy else {}
+    values = {key: entry for key, entry in node.entries.items() if key != "name" and key not in strategy_keys}
     for key, entry in values.items():
         if _get_section_name(key) in FIXED_IN_VARIANTS:
             report.add(
                 entry.key, (*path, key), f"cannot be changed by a variant: {FIXED_IN_VARIANTS[_get_section_name(key)]}"
             )
-            sound = False
+            valid = False
         elif _get_section_name(key) not in sections:
-            whose = f", and not an option of {to_plain_value(node)['name']}" if method else ""
-            report.add(entry.key, (*path, key), f"is not a scenario key{whose}{did_you_mean(key, {**sections, **own})}")
-            sound = False
-    named = node.entries.get("name")
-    if named is None:
+            suffix = f", and not an option of {to_plain_value(node)['name']}" if named_after_strategy else ""
+            report.add(
+                entry.key,
+                (*path, key),
+                f"is not a scenario key{suffix}{did_you_mean(key, {**sections, **strategy_keys})}",
+            )
+            valid = False
+    name_entry = node.entries.get("name")
+    if name_entry is None:
         report.add(node.place, (*path, "name"), "is missing; every variant needs a name")
         return None
-    name = to_plain_value(named.node)
-    if method:  # A Python object is labeled with its reference.
-        said = {key: entry.node for key, entry in node.entries.items() if key != "name"}
-        name = _format_label(str(own["name"].default if "name" in own else name), said)
+    name = to_plain_value(name_entry.node)
+    if named_after_strategy:  # A Python object is labeled with its reference.
+        overrides = {key: entry.node for key, entry in node.entries.items() if key != "name"}
+        name = _format_label(str(strategy_keys["name"].default if "name" in strategy_keys else name), overrides)
     if not isinstance(name, str) or not name.strip() or len(name) > MAX_NAME:
         report.add(
-            named.node.place, (*path, "name"), f"must be text of 1 to {MAX_NAME} characters, got {format_value(name)}"
+            name_entry.node.place,
+            (*path, "name"),
+            f"must be text of 1 to {MAX_NAME} characters, got {format_value(name)}",
         )
         return None
     nodes = {key: entry.node for key, entry in values.items()}
-    if method:
-        strategy = {key: entry for key, entry in node.entries.items() if key == "name" or key in own}
+    if named_after_strategy:
+        strategy = {key: entry for key, entry in node.entries.items() if key == "name" or key in strategy_keys}
         nodes = {"strategy": MappingNode(strategy, node.place), **nodes}
-    return RawVariant(position, name, node.place, nodes, method) if sound else None
+    return RawVariant(position, name, node.place, nodes, named_after_strategy) if valid else None
 
 
-def _reject_misleading_name(one: RawVariant, own: str, strategies: AllowedValues, report: ValidationContext) -> None:
-    """Reject a name that resembles a strategy other than the one that the variant would run."""
-    words = {word.replace("_", ""): word for word in strategies.members or {}}
-    close = get_close_matches(one.name.lower().replace("-", "").replace("_", ""), words, n=1, cutoff=0.85)
-    meant = words[close[0]] if close else own
-    if meant != own:
-        text = f"looks like {meant}, but this variant would run {own}; write {meant}, or add `strategy:`"
-        report.add(one.place, ("compare", str(one.position), "name"), text)
+def _reject_misleading_name(
+    variant: RawVariant, actual: str, strategies: AllowedValues, report: ValidationContext
+) -> None:
+    """Report an error if a `compare:` entry is named like one strategy but would run another."""
+    names = {name.replace("_", ""): name for name in strategies.members or {}}
+    close = get_close_matches(variant.name.lower().replace("-", "").replace("_", ""), names, n=1, cutoff=0.85)
+    similar = names[close[0]] if close else actual
+    if similar != actual:
+        text = f"looks like {similar}, but this variant would run {actual}; write {similar}, or add `strategy:`"
+        report.add(variant.place, ("compare", str(variant.position), "name"), text)
 
 
 def _format_label(name: str, options: Mapping[str, Node]) -> str:
@@ -196,21 +204,21 @@ def _format_label(name: str, options: Mapping[str, Node]) -> str:
     return ":".join([name, *(f"{key}={value}" for key, value in _iterate_leaves(options))])[:MAX_NAME]
 
 
-def _iterate_leaves(values: Mapping[str, Node], above: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield (dotted key, value as text) for each leaf."""
+def _iterate_leaves(values: Mapping[str, Node], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted key, value as text) for each innermost value of nested mappings."""
     for key, node in values.items():
         if isinstance(node, MappingNode) and node.entries:
-            yield from _iterate_leaves({name: entry.node for name, entry in node.entries.items()}, f"{above}{key}.")
+            yield from _iterate_leaves({name: entry.node for name, entry in node.entries.items()}, f"{prefix}{key}.")
         else:
             value = to_plain_value(node)
-            yield f"{above}{key}", value if isinstance(value, str) else format_value(value)
+            yield f"{prefix}{key}", value if isinstance(value, str) else format_value(value)
 
 
 def remove_sections(tree: MappingNode, *keys: str) -> MappingNode:
-    """Return a tree without some of its sections."""
+    """Return a copy of a parsed scenario without the given top-level sections."""
     return MappingNode({key: entry for key, entry in tree.entries.items() if key not in keys}, tree.place)
 
 
 def build_run_name(scenario: str, variant: RawVariant) -> ScalarNode:
-    """Return the name of a variant's runs."""
+    """Return the run name for an entry of `compare:`, in the form "scenario name: entry name"."""
     return ScalarNode(f"{scenario[: MAX_NAME - 2 - len(variant.name)]}: {variant.name}"[:MAX_NAME], variant.place)

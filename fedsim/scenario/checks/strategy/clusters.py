@@ -1,4 +1,4 @@
-"""Check clustered strategies, which have several server models, and their inner rules."""
+"""Check clustered strategies, which train one model per cluster of clients with an inner aggregation rule."""
 
 from __future__ import annotations
 
@@ -10,49 +10,45 @@ from fedsim.scenario.checks.triggers import Found, about
 
 
 def check_inner_rules(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], Found]) -> Found:
-    """Check the inner rule of each clustered strategy as if it were the strategy, and yield problems under `inner`.
+    """Check the aggregation rule inside each clustered strategy as if it were the scenario's strategy.
 
     Checks that need the model or the probe are skipped, because they apply to the outer strategy.
     """
-    others = {name: one for name, one in sections.items() if name not in ("model", "probe", "compare")}
-    places = [("strategy",), *(("compare", str(number)) for number, _ in enumerate(sections.get("compare") or ()))]
-    for place, strategy in zip(places, (sections.get("strategy"), *(sections.get("compare") or ())), strict=True):
+    others = {name: section for name, section in sections.items() if name not in ("model", "probe", "compare")}
+    paths = [("strategy",), *(("compare", str(number)) for number, _ in enumerate(sections.get("compare") or ()))]
+    for prefix, strategy in zip(paths, (sections.get("strategy"), *(sections.get("compare") or ())), strict=True):
         if isinstance(strategy, ClusterRule):
             for path, message in check({**others, "strategy": strategy.inner}):
-                yield (*place, "inner", *path[1:]) if path[0] == "strategy" else path, message
-
-
-def _is_clustered(strategy: Any) -> bool:
-    return isinstance(strategy, ClusterRule)
+                yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
 @about("engine.kind=flower")
 def check_clusters_engine(engine: Any, strategy: Any) -> Found:
     """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
-    if _is_clustered(strategy):
-        text = f"{strategy.name} sends nodes requests that Flower's engine does not support"
+    if isinstance(strategy, ClusterRule):
+        text = f"{strategy.name} must query the clients before each round, which Flower's engine does not support"
         yield ("engine", "kind"), f"{text}; use serial, processes or ray, which give the same results"
 
 
 @about("client.app")
 def check_clusters_app(client: Any, strategy: Any) -> Found:
-    """Reject a Flower app if cluster assignment needs the losses on each client's training data."""
-    if _is_clustered(strategy) and strategy.starts > 1:
+    """Reject a Flower app if clients are assigned to clusters by their training loss, which fedsim cannot compute."""
+    if isinstance(strategy, ClusterRule) and strategy.starts > 1:
         yield (
             ("client", "app"),
-            f"an app reads its own examples, but {strategy.name} needs access to each client's data",
+            f"a Flower app reads its own examples, but {strategy.name} needs access to each client's data",
         )
 
 
 @about("model.per_node")
 def check_starting_points(data: Any, model: Any, strategy: Any) -> Found:
-    """Check a list of starting points: gossip needs one per client, and a clustered strategy one per model."""
-    if strategy.name != "gossip" and not _is_clustered(strategy):
+    """Check a list of initial models in `model.init`: gossip needs one per client, and clustering one per cluster."""
+    if strategy.name != "gossip" and not isinstance(strategy, ClusterRule):
         yield (
             ("model", "init"),
             f"one starting point per node is only for gossip; {strategy.name} takes one list of numbers",
         )
-    elif _is_clustered(strategy) and len(model.starts) != strategy.starts:
+    elif isinstance(strategy, ClusterRule) and len(model.starts) != strategy.starts:
         text = f"one starting point for each of its models ({strategy.starts}), got {len(model.starts)}"
         yield ("model", "init"), f"{strategy.name} takes {text}"
     elif strategy.name == "gossip" and data.num_clients is not None and len(model.starts) != data.num_clients:

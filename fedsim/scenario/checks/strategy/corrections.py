@@ -1,4 +1,4 @@
-"""Check that a client drift correction, or Fisher weighting, fits the rest of a scenario."""
+"""Check that a client drift correction, or Fisher-weighted averaging, works with the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from fedsim.strategies.fedavg import FedAvg
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
 def check_correction_fits(strategy: Any, client: Any, participation: Any, memory: Any) -> Found:
-    """Check a correction against the rule, the local training and the participation."""
+    """Check that a client drift correction works with the aggregation rule, local training and participation."""
     correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
-    if correction is None:  # Peer strategies have an unrelated option with the same name.
+    if correction is None:  # Gossip strategies have an unrelated option with the same name.
         return
     if client.app is not None or client.work.name != "sgd":
         text = "modifies every gradient, but custom training takes its own steps; remove one of them"
@@ -29,8 +29,8 @@ def check_correction_fits(strategy: Any, client: Any, participation: Any, memory
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
 def check_full_participation(strategy: Any, participation: Any, devices: Any, on_client_error: Any) -> Found:
-    """Require full participation for a correction that needs every client in every round."""
-    correction = _full_participation_correction(strategy)
+    """Require full participation for a client drift correction that needs every client in every round."""
+    correction = _get_full_participation_correction(strategy)
     if correction is None:
         return
     text = f"{correction.name} needs every client in every round"
@@ -49,8 +49,8 @@ def check_full_participation(strategy: Any, participation: Any, devices: Any, on
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
 def check_plain_average(strategy: Any) -> Found:
-    """Reject server options that change the plain average, if the correction depends on that average."""
-    correction = _full_participation_correction(strategy)
+    """Reject server options that deviate from plain averaging, if a client drift correction depends on it."""
+    correction = _get_full_participation_correction(strategy)
     if correction is None:
         return
     text = f"cannot be used with {correction.name}: {correction.everybody}; remove this key"
@@ -62,30 +62,33 @@ def check_plain_average(strategy: Any) -> Found:
         yield ("strategy", "correction"), f"{text}; use fedavg"
 
 
-def _full_participation_correction(strategy: Any) -> Any:
-    """Return the strategy's correction if it needs full participation, else None."""
+def _get_full_participation_correction(strategy: Any) -> Any:
+    """Return a strategy's client drift correction if it needs full participation, and None otherwise."""
     correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
     return None if correction is None or correction.everybody is None else correction
 
 
 def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
-    """Return whether the rule equals FedAvg under full participation, when both use the correction."""
+    """Return whether an aggregation rule equals FedAvg under full participation, when both use a drift correction."""
     count = trial_population_size(rule)
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
     centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]
     ones = np.ones(count)
     problem = Problem(centers, ones + np.arange(count) % 2, steps=1, probabilities=ones)
-    bare = replace(rule, server_lr=1.0, server_schedule=None)
+    default_rate = replace(rule, server_lr=1.0, server_schedule=None)
     try:
-        ends = [[*play(one, problem, [range(count)] * 3)][-1] for one in (bare, FedAvg(correction=correction))]
+        finals = [
+            [*play(candidate, problem, [range(count)] * 3)][-1]
+            for candidate in (default_rate, FedAvg(correction=correction))
+        ]
     except FedsimError:  # This separate error is reported when the run is assembled.
         return True
-    return bool(np.allclose(ends[0].params, ends[1].params, rtol=1e-9))
+    return bool(np.allclose(finals[0].params, finals[1].params, rtol=1e-9))
 
 
 @about("strategy.informed", each=True)
 def check_fisher_information(strategy: Any, task: Any, client: Any) -> Found:
-    """Require what Fisher information needs: a loss that is a likelihood, and access to the clients' data."""
+    """Require a likelihood loss and access to the clients' data for strategies that use Fisher information."""
     loss = None if task is None else task.loss
     if loss is not None and not loss.informs:
         text = f"{strategy.name} needs Fisher information, which the loss {loss.kind} does not define"
@@ -93,5 +96,5 @@ def check_fisher_information(strategy: Any, task: Any, client: Any) -> Found:
     if client.app is not None:
         yield (
             ("client", "app"),
-            f"an app reads its own examples, but {strategy.name} needs access to each client's data",
+            f"a Flower app reads its own examples, but {strategy.name} needs access to each client's data",
         )

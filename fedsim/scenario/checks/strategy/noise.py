@@ -24,26 +24,26 @@ def check_clipping_has_server(client: Any, strategy: Any) -> Found:
 
 @about("strategy.server_noise", each=True)
 def check_sensitivity_is_known(strategy: Any) -> Found:
-    """Reject strategies for which one client's influence on the sum is not known before the run."""
+    """Reject differential privacy noise if the maximum influence of one client on the aggregate is unknown."""
     if type(strategy) is not FedAvg:
         yield NOISE, "is calibrated to the sum of the built-in fedavg and is not available in a subclass"
     if strategy.correction is not None:
         text = "cannot be combined with a correction, whose extra vectors and starting points are not clipped"
         yield NOISE, f"{text}; remove one of them"
     if strategy.normalise == "inverse_probability" and strategy.probabilities == "estimated":
-        yield NOISE, "is calibrated to the largest a_i / p_i, which is unbounded with estimated p_i; list the p_i"
+        yield NOISE, "needs a bound on each client's weight, which estimated probabilities lack; list the probabilities"
 
 
 @about("strategy.server_noise", each=True)
 def check_noise_has_a_scale(strategy: Any, client: Any) -> Found:
-    """Require the clipping norm, which sets the scale of the noise."""
+    """Require a clipping norm for differential privacy noise, because the noise is a multiple of that norm."""
     if client.clip_update is None:
         yield NOISE, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
 
 
 @about("strategy.server_noise", each=True)
 def check_updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
-    """Reject compression, because a decoded update can be longer than the clipping norm."""
+    """Reject compression with differential privacy noise, because a decoded update can exceed the clipping norm."""
     if uplink is not None:
         text = "cannot be combined with uplink, because a decoded update can be longer than client.clip_update"
         yield NOISE, f"{text}; remove one of them"
@@ -51,26 +51,26 @@ def check_updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
 
 @about("strategy.dp_delta", each=True)
 def check_noise_can_be_accounted(strategy: Any) -> Found:
-    """Require a noise multiplier in the range that the accountant supports."""
+    """Require a noise multiplier in the range that the privacy accountant supports."""
     if not 0.1 <= strategy.server_noise <= 1e6:
         yield DELTA, f"needs server_noise between 0.1 and 1e6, got {strategy.server_noise:g}"
 
 
 @about("strategy.dp_delta", each=True)
 def check_every_sampled_client_replies(strategy: Any, devices: Any, faults: Any, on_client_error: Any) -> Found:
-    """Reject settings in which the participants differ from the sampled clients."""
+    """Reject privacy accounting if sampled clients can drop out, because of deadlines, faults or errors."""
     if devices is not None or faults is not None or on_client_error == "drop":
         yield DELTA, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
 
 
 @about("strategy.dp_delta", each=True)
 def check_accounting_applies(strategy: Any, participation: Any, client: Any, model: Any) -> Found:
-    """Reject settings for which the reported epsilon would not be a valid bound."""
+    """Reject settings for which the reported privacy budget (epsilon) would not be a valid bound."""
     yield from ((DELTA, text) for text in unmet_assumptions(strategy, participation, client, model))
 
 
 def unmet_assumptions(strategy: Any, participation: Any, client: Any, model: Any) -> Iterator[str]:
-    """Yield a message for each assumption of the privacy accountant that these sections violate."""
+    """Yield an error message for each assumption of the privacy accountant that a scenario violates."""
     yield from _check_sampling(strategy, participation)
     if getattr(model, "buffers", None) == "local":
         yield (
@@ -99,7 +99,7 @@ def _find_client_state_key(client: Any) -> str | None:
 def _check_sampling(strategy: Any, participation: Any) -> Iterator[str]:
     supported = "needs participation of kind full, uniform, or bernoulli with one probability for all clients"
     by_participants = strategy.normalise == "participants"
-    kind = type(participation)  # not isinstance: a subclass can sample in any way
+    kind = type(participation)  # Subclasses do not count, because they can sample in any way.
     if kind not in (Full, Uniform, Bernoulli):
         yield f"{supported}; got {participation.kind}"
     elif kind is Bernoulli:
