@@ -1,4 +1,4 @@
-"""The repository as a Flower app: `flwr run .` runs a scenario with the fedsim that is installed on the nodes."""
+"""Entry point for `flwr run .`, which runs a scenario with the fedsim that is installed on Flower's nodes."""
 
 from pathlib import Path
 

@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=schema.json
-# One parameter, starting at 4, and three intermittent clients with optima 0, 2 and 6. You can check it by hand:
+# A FedStale run that is small enough to check by hand. The model is one number (the point), which starts at 4.
+# Three clients with optima (centers) 0, 2 and 6 take part as follows:
 #
 #   round      1      2      3      4       5
 #   clients    0 1    0 2    none   0 1     2
@@ -7,7 +8,8 @@
 #
 # A client's update delta_i is half of the distance from the point to its center. FedStale moves the point by
 #   the sum over participants of (1/3) / p_i * (delta_i - 0.5 * memory_i), plus 0.5 * the mean of all memories,
-# where memory_i is the client's previous update. In the empty round 3, the memories alone move the point.
+# where memory_i is the client's previous update and p_i its participation probability.
+# In round 3, no client takes part, and the previous updates alone move the point.
 
 name: toy
 rounds: 5

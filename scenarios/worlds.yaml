@@ -4,7 +4,7 @@
 #   fedsim phase scenarios/worlds.yaml --x participation.probabilities=0.05..0.8 --y client.batch_size=1..64 \
 #     --grid 5x4 --family fedstale:beta=0,0.5,1 --seeds 8
 #
-# This command maps the best beta in four minutes on two cores.
+# This command plots the best beta for each combination of the two. It takes four minutes on two cores.
 
 name: digits
 seed: 1

@@ -21,11 +21,14 @@ from torch.nn.functional import normalize
 
 
 def chosen(query: Tensor, keys: Tensor, count: int) -> tuple[Tensor, Tensor]:
-    """For queries (B, d) and keys (P, d), return the nearest keys' indices (B, count) and all weights (B, P)."""
+    """Select the `count` keys that are most similar to each query, by cosine similarity.
+
+    For queries (batch, d) and keys (pools, d), return the indices (batch, count) and softmax weights (batch, pools).
+    """
     cosines = normalize(query, dim=-1) @ normalize(keys, dim=-1).T
-    places = cosines.topk(count, dim=-1).indices
-    picked = (places.unsqueeze(-1) == torch.arange(len(keys), device=keys.device)).any(dim=-2)
-    return places, cosines.masked_fill(~picked, -torch.inf).softmax(dim=-1)
+    indices = cosines.topk(count, dim=-1).indices
+    picked = (indices.unsqueeze(-1) == torch.arange(len(keys), device=keys.device)).any(dim=-2)
+    return indices, cosines.masked_fill(~picked, -torch.inf).softmax(dim=-1)
 
 
 class Block(nn.Module):
@@ -39,11 +42,11 @@ class Block(nn.Module):
         self.mlp = nn.Sequential(nn.Linear(width, 2 * width), nn.GELU(), nn.Linear(2 * width, width))
 
     def forward(self, z: Tensor) -> Tensor:
-        """Return the features (B, tokens, width) of the next block."""
+        """Apply attention and the MLP to token features of shape (batch, tokens, width)."""
         parts = self.attend(self.before(z)).chunk(3, dim=-1)
         q, k, v = (part.unflatten(-1, (self.heads, -1)).transpose(-2, -3) for part in parts)
-        looks = (q @ k.transpose(-1, -2) / q.shape[-1] ** 0.5).softmax(dim=-1)
-        z = z + self.out((looks @ v).transpose(-2, -3).flatten(-2))
+        attention = (q @ k.transpose(-1, -2) / q.shape[-1] ** 0.5).softmax(dim=-1)
+        z = z + self.out((attention @ v).transpose(-2, -3).flatten(-2))
         return z + self.mlp(self.behind(z))
 
 
@@ -60,7 +63,10 @@ class Backbone(nn.Module):
         self.blocks = nn.ModuleList(Block(width, heads) for _ in range(depth))
 
     def forward(self, x: Tensor, scale: Tensor | None = None, shift: Tensor | None = None) -> Tensor:
-        """Return all tokens (B, tokens x width). `scale` and `shift` (B, depth + 1, width) apply to every token."""
+        """Return the flattened token features (batch, tokens x width) of a batch of images.
+
+        `scale` and `shift`, of shape (batch, depth + 1, width), are applied to every token after each layer.
+        """
         x = x.reshape(-1, *self.shape)
         size = self.patch
         rows = x.unflatten(-1, (-1, size)).unflatten(-3, (-1, size))  # (B, C, rows, size, columns, size)
@@ -73,7 +79,7 @@ class Backbone(nn.Module):
 
 
 class FedIns(nn.Module):
-    """The backbone, pools of scales and shifts with their keys, and the head."""
+    """A frozen vision transformer with trainable pools of scales and shifts, and a linear classification head."""
 
     def __init__(
         self,
@@ -96,11 +102,11 @@ class FedIns(nn.Module):
         self.chosen = chosen
 
     def features(self, x: Tensor) -> Tensor:
-        """Return the input of the head for each image, (B, tokens x width)."""
+        """Return each image's backbone features, computed with the scales and shifts that the image selects."""
         _, weights = chosen(self.backbone(x), self.keys, self.chosen)
         scale, shift = (torch.einsum("bp,pld->bld", weights, pool) for pool in (self.scales, self.shifts))
         return self.backbone(x, scale, shift)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the scores of each class, (B, classes)."""
+        """Return the class logits, with shape (batch, classes)."""
         return self.head(self.features(x))

@@ -4,12 +4,12 @@ from torch import nn
 
 
 class Net(nn.Module):
-    """Two hidden layers with 48 units each."""
+    """An MLP for 8x8 images, with two hidden layers of 48 units each."""
 
     def __init__(self):
         super().__init__()
         self.first, self.second, self.last = nn.Linear(64, 48), nn.Linear(48, 48), nn.Linear(48, 10)
 
     def forward(self, x):
-        """Return the scores of each class, (examples, 10)."""
+        """Return the class logits, with shape (batch, 10)."""
         return self.last(self.second(self.first(x.flatten(1)).relu()).relu())

@@ -7,7 +7,7 @@ from torch import nn
 
 
 class Adapted(nn.Module):
-    """The frozen model's output plus up(down(h)). `up` starts at zero, so training starts from the frozen model."""
+    """A frozen MLP plus a low-rank adapter. The adapter starts at zero, so training starts from the frozen model."""
 
     def __init__(self, input_shape, num_classes, width: int = 64, rank: int = 4):
         super().__init__()
@@ -19,6 +19,6 @@ class Adapted(nn.Module):
         nn.init.zeros_(self.up.weight)
 
     def forward(self, x):
-        """Return the scores of each class, (examples, classes)."""
+        """Return the class logits, with shape (batch, classes)."""
         h = self.base(torch.flatten(x, 1))
         return self.head(h) + self.up(self.down(h))

@@ -1,4 +1,4 @@
-"""The same dataset in three forms. `scenario.yaml` uses the first."""
+"""A toy dataset in three forms: arrays, a torch Dataset, and one dataset per client."""
 
 import numpy as np
 import torch

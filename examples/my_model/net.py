@@ -7,7 +7,7 @@ from torch import nn
 
 
 class Net(nn.Module):
-    """An ordinary module. fedsim passes `input_shape` and `num_classes`; the scenario sets the other arguments."""
+    """An MLP with batch normalization. fedsim passes `input_shape` and `num_classes`; the scenario sets the rest."""
 
     def __init__(self, input_shape, num_classes, hidden: int = 32, dropout: float = 0.2):
         super().__init__()
@@ -17,6 +17,6 @@ class Net(nn.Module):
         self.last = nn.Linear(hidden, num_classes)
 
     def forward(self, x):
-        """Return the scores of each class, (examples, classes)."""
+        """Return the class logits, with shape (batch, classes)."""
         h = torch.relu(self.norm(self.first(x.flatten(1))))
         return self.last(self.dropout(h))

@@ -1,4 +1,4 @@
-"""A custom strategy, defined by three pure functions of its state."""
+"""A custom aggregation strategy: FedAvg with a server learning rate that decays over the rounds."""
 
 from dataclasses import dataclass
 
@@ -18,7 +18,7 @@ class Fading(Rule):
         return 0
 
     def ask(self, state, cohort):
-        """Request the sum of the updates. It is not yet known which clients will reply."""
+        """Request the sum of the clients' updates. At this point, it is not yet known which clients will reply."""
         return {"sum": LinearSum(np.ones(len(cohort)))}
 
     def step(self, state, cohort, sums):

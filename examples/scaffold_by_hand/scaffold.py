@@ -15,10 +15,14 @@ from fedsim.core.client_hooks import Order
 
 
 class Client:
-    """K steps of w <- w - lr (gradient + c - c_i); then c_i <- c_i - c + (x - w) / (K lr)."""
+    """SCAFFOLD's local training: SGD whose gradients are corrected with control variates.
+
+    With the server's control variate c and the client's c_i, it takes K steps of w <- w - lr (gradient + c - c_i) from
+    the global model x. It then sets c_i <- c_i - c + (x - w) / (K lr).
+    """
 
     def train(self, module, batches, start, round, rng, state, shared) -> Work:
-        """Train one client; `state` is its c_i, `shared["c"]` the server's c."""
+        """Train one client. `state` is its control variate, and `shared["c"]` is the server's control variate."""
         (weight,) = module.parameters()
         server = torch.from_numpy(shared["c"]).to(weight.device)
         own = torch.zeros_like(server) if state is None else state
@@ -34,7 +38,7 @@ class Client:
 
 @dataclass(frozen=True)
 class State:
-    """The server's control variate c (d,), and the population."""
+    """The state of the SCAFFOLD server: its control variate, and the population of clients."""
 
     control: np.ndarray
     population: Population
@@ -42,28 +46,32 @@ class State:
 
 @dataclass(frozen=True, kw_only=True)
 class Server(Rule):
-    """x <- x + mean_S delta_i, and c <- c + (1/N) sum_S (c_i+ - c_i) = c - |S|/N c - sum_S delta_i / (N K lr)."""
+    """SCAFFOLD's aggregation rule: average the client updates, and update the server's control variate.
+
+    With participants S out of N clients, x <- x + mean_S delta_i, and
+    c <- c + (1/N) sum_S (c_i+ - c_i) = c - |S|/N c - sum_S delta_i / (N K lr).
+    """
 
     linear = False
     steps: int = 2
-    """K, the clients' local steps."""
+    """The number of local steps that each client takes, K."""
     lr: float = 0.1
     """The clients' learning rate."""
 
     def start(self, params: np.ndarray, population: Population) -> State:
-        """Return c = 0."""
+        """Return the initial server state, with a control variate of zero."""
         return State(np.zeros(len(params)), population)
 
     def order(self, state: State, cohort: Cohort) -> Order:
-        """Send c to all participants."""
+        """Send the server's control variate to all participants."""
         return Order(shared={"c": state.control})
 
     def ask(self, state: State, cohort: Cohort) -> Mapping[str, LinearSum]:
-        """Ask for sum_S delta_i."""
+        """Request the sum of the participants' updates."""
         return {"total": LinearSum(np.ones(len(cohort)))}
 
     def step(self, state: State, cohort: Cohort, sums: Mapping[str, Any]) -> tuple[State, np.ndarray | None]:
-        """Move x by the mean update, and c by the change in the clients' control variates."""
+        """Return the new server state with its updated control variate, and the mean of the clients' updates."""
         if not len(cohort):
             return state, None
         count = state.population.num_clients

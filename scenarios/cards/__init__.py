@@ -1,1 +1,1 @@
-"""Cards: papers' set-ups as scenarios with their claims, one file each; `fedsim reproduce` runs them."""
+"""Scenarios that reproduce published experiments and state their claims. `fedsim reproduce` runs them."""

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Synchronous and asynchronous servers for the same simulated time, on Fashion-MNIST with log-normal device speeds.
+# Compares synchronous and asynchronous training at equal simulated time, on Fashion-MNIST with log-normal device speeds.
 # At most 50 of the 100 clients train at once. The median client needs about one second for its ten steps.
 #
 #   fedsim data get fashion-mnist

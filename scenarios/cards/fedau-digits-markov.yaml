@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# fedau-digits with Markov availability: the same probabilities, but long periods of presence and absence.
+# Like fedau-digits.yaml, but with Markov availability: clients stay available or unavailable for many rounds in a row.
 #
 #   fedsim reproduce fedau-digits-markov
 

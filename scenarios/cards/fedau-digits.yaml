@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedAU's claims on real digits, in minutes. A client's participation probability depends on its labels.
+# Tests the claims of the FedAU paper on scikit-learn's digits, in minutes. Participation depends on a client's labels.
 #
 #   fedsim reproduce fedau-digits
 

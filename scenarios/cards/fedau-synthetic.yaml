@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedAU's claims on synthetic(1, 1) data, in minutes. A client's participation probability depends on its labels.
+# Tests the claims of the FedAU paper on synthetic(1, 1) data, in minutes. Participation depends on a client's labels.
 #
 #   fedsim reproduce fedau-synthetic
 

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# FedAWE's changing availability (Xiang et al., NeurIPS 2024) on Fashion-MNIST: a client's probability depends on its
-# labels, and swings between 100% and 40% of that value with a period of 20 rounds.
+# Time-varying availability from the FedAWE paper (Xiang et al., NeurIPS 2024), on Fashion-MNIST. A client's participation
+# probability depends on its labels, and varies between 100% and 40% of that value with a period of 20 rounds.
 #
 #   fedsim data get fashion-mnist
 #   fedsim reproduce fedawe-fashion

@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schema.json
-# How rarely may a client take part before its private head is worse than the global one, and do stored updates change
-# that? Ten groups of ten clients take part with probabilities from 0.005 to 0.4, so each group is one decile of p_i.
+# Tests whether a private classification head (FedPer) still beats the global head for clients that rarely take part,
+# and whether reusing stale updates (FedStale) helps. Ten groups of ten clients have participation probabilities p_i from
+# 0.005 to 0.4, so each group is one decile of p_i.
 #
 #   fedsim data get fashion-mnist
 #   fedsim reproduce fedper-fashion

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# fedstale-digits with IID data. The less available half of the clients participates in one round out of five.
+# Like fedstale-digits.yaml, but with IID data. The less available half of the clients takes part in 20% of the rounds.
 #
 #   fedsim reproduce fedstale-digits-alike
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# fedstale-digits with milder absences. The less available half of the clients participates in one round out of five.
+# Like fedstale-digits.yaml, but the less available half of the clients takes part in 20% of the rounds instead of 2%.
 #
 #   fedsim reproduce fedstale-digits-mild
 

@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# FedStale's claim on real digits, in minutes. Half of the clients always participate, the rest in 2% of the rounds.
+# Tests the claims of the FedStale paper on scikit-learn's digits, in minutes.
+# Half of the clients always participate, the rest in 2% of the rounds.
 #
 #   fedsim reproduce fedstale-digits
 

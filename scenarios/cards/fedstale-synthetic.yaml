@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# FedStale's claim on synthetic(1, 1) data, in minutes. Half of the clients always participate, the rest in 2% of rounds.
+# Tests the claims of the FedStale paper on synthetic(1, 1) data, in minutes.
+# Half of the clients always participate, the rest in 2% of rounds.
 #
 #   fedsim reproduce fedstale-synthetic
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedVARP's claims on synthetic(1, 1) data, in minutes, with 5 of 100 clients per round.
+# Tests the claims of the FedVARP paper on synthetic(1, 1) data, in minutes, with 5 of 100 clients per round.
 #
 #   fedsim reproduce fedvarp-synthetic
 

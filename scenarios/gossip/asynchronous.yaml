@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schema.json
-# Asynchronous gossip on a scale-free graph, with intermittent clients. Each client trains every 1 to 3 ticks, sends its
-# model to its neighbors, and merges once two models have arrived. Messages take up to 3 ticks, and 10% are lost.
+# Asynchronous gossip on a scale-free graph, with intermittently available clients. Each client trains every 1 to 3 time
+# steps and sends its model to its neighbors. It averages its model with theirs once two models have arrived.
+# Messages take up to 3 time steps, and 10% are lost.
 
 name: gossip-asynchronous
 seed: 1
