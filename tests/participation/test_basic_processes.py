@@ -1,4 +1,4 @@
-"""Full, uniform, bernoulli, schedule: exact cohorts, exact sizes."""
+"""The full, uniform, bernoulli and schedule processes give the expected cohorts and reject invalid options."""
 
 import numpy as np
 import pytest
@@ -12,7 +12,7 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
 
 
-def test_full_participation_is_everybody_in_every_round() -> None:
+def test_full_participation_includes_all_clients() -> None:
     process = Full().process(World(seed=1, num_clients=4))
     assert process.cohort(7).tolist() == [0, 1, 2, 3]
     assert process.probabilities.tolist() == [1.0] * 4
@@ -25,23 +25,23 @@ def test_a_uniform_cohort_has_exactly_its_size_without_repeats() -> None:
     assert process.probabilities.tolist() == [7 / 40] * 40
 
 
-def test_uniform_of_everybody_is_everybody() -> None:
+def test_uniform_with_full_size_includes_all_clients() -> None:
     assert Uniform(size=5).process(World(seed=1, num_clients=5)).cohort(3).tolist() == [0, 1, 2, 3, 4]
 
 
-def test_a_larger_uniform_cohort_holds_the_smaller_one() -> None:
+def test_larger_uniform_cohort_contains_smaller_one() -> None:
     world = World(seed=3, num_clients=1000)
     for round in range(1, 30):
         small, large = (set(Uniform(size=m).process(world).cohort(round).tolist()) for m in (50, 65))
         assert small < large
 
 
-def test_certain_clients_always_come() -> None:
+def test_client_with_probability_one_always_participates() -> None:
     process = Bernoulli(probabilities=(1.0, 0.5, 1.0)).process(World(seed=1, num_clients=3))
     assert all({0, 2} <= set(process.cohort(r).tolist()) for r in range(1, 500))
 
 
-def test_a_matrix_typed_by_hand_gives_exactly_those_cohorts() -> None:
+def test_listed_schedule_gives_exactly_its_cohorts() -> None:
     matrix = np.array([[1, 1, 0], [1, 0, 1], [0, 0, 0], [0, 1, 0]])
     cohorts = tuple(tuple(np.flatnonzero(row).tolist()) for row in matrix)
     process = Schedule(cohorts=cohorts).process(World(seed=1, num_clients=3))
@@ -49,18 +49,18 @@ def test_a_matrix_typed_by_hand_gives_exactly_those_cohorts() -> None:
         assert process.cohort(round).tolist() == np.flatnonzero(matrix[(round - 1) % 4]).tolist()
 
 
-def test_cohorts_are_returned_ascending_however_they_are_typed() -> None:
+def test_listed_cohorts_are_returned_sorted() -> None:
     assert Schedule(cohorts=((2, 0),)).process(World(seed=1, num_clients=3)).cohort(1).tolist() == [0, 2]
 
 
 @pytest.mark.parametrize("kind", catalogue().values(), ids=catalogue())
-def test_every_kind_leaves_it_to_the_whole_to_modulate_and_to_select(kind: type[Participation]) -> None:
+def test_built_in_processes_inherit_modulation_and_selection(kind: type[Participation]) -> None:
     assert kind.process is Participation.process
     assert kind.bare is not Participation.bare
 
 
 @pytest.mark.parametrize(
-    ("config", "key", "said"),
+    ("config", "key", "expected_text"),
     [
         (Uniform(size=4), "size", "number of clients (3), got 4"),
         (Bernoulli(probabilities=(0.5, 0.5)), "probabilities", "2 entries, but there are 3 clients"),
@@ -71,8 +71,8 @@ def test_every_kind_leaves_it_to_the_whole_to_modulate_and_to_select(kind: type[
         (Schedule(cohorts=()), "cohorts", "at least one cohort"),
     ],
 )
-def test_options_that_do_not_fit_the_world_are_rejected_by_key(config: Bernoulli, key: str, said: str) -> None:
+def test_invalid_process_options_are_reported_with_key(config: Bernoulli, key: str, expected_text: str) -> None:
     with pytest.raises(ScenarioError) as error:
         config.process(World(seed=1, num_clients=3))
     assert f"participation.{key}: " in str(error.value)
-    assert said in str(error.value)
+    assert expected_text in str(error.value)

@@ -6,7 +6,7 @@ import pytest
 from fedsim.core.rng import BernoulliThresholds, RoundUniforms, draw_round_uniforms
 
 
-def test_a_probability_is_split_without_loss() -> None:
+def test_thresholds_represent_probability_exactly() -> None:
     p = np.array([0.0, 1e-12, 0.1, 0.5, 1 - 2**-40, 1.0])
     chances = BernoulliThresholds.from_probabilities(p)
     np.testing.assert_array_equal((chances.whole + chances.rest) / 2**32, p)
@@ -14,36 +14,36 @@ def test_a_probability_is_split_without_loss() -> None:
     assert chances.rest.max() <= 1
 
 
-def test_certain_and_impossible_coins_show_one_side_at_every_bit_pattern() -> None:
+def test_probabilities_zero_and_one_are_exact() -> None:
     extremes = RoundUniforms((1, "test", 1), np.array([0, 1, 2**31, 2**32 - 1], dtype=np.uint32))
     assert extremes.below(BernoulliThresholds.from_probabilities(1.0)).all()
     assert not extremes.below(BernoulliThresholds.from_probabilities(0.0)).any()
 
 
-def test_bits_at_the_limit_are_decided_by_further_bits() -> None:
+def test_ties_at_threshold_use_additional_random_bits() -> None:
     tied = RoundUniforms((1, "test", 1), np.full(10_000, 7, dtype=np.uint32))
-    heads = tied.below(BernoulliThresholds.from_probabilities((7 + 0.3) / 2**32))
-    assert abs(heads.sum() - 3000) < 5 * np.sqrt(10_000 * 0.21)
+    successes = tied.below(BernoulliThresholds.from_probabilities((7 + 0.3) / 2**32))
+    assert abs(successes.sum() - 3000) < 5 * np.sqrt(10_000 * 0.21)
     assert (
         tied.below(BernoulliThresholds.from_probabilities(np.full(10_000, (7 + 0.3) / 2**32))).tolist()
-        == heads.tolist()
+        == successes.tolist()
     )
 
 
-def test_a_probability_below_all_32_bit_limits_is_kept() -> None:
-    lucky = RoundUniforms((1, "test", 1), np.zeros(10_000, dtype=np.uint32))
-    assert abs(lucky.below(BernoulliThresholds.from_probabilities(0.5 * 2.0**-32)).sum() - 5000) < 5 * 50
+def test_probability_below_32_bit_resolution_is_preserved() -> None:
+    smallest = RoundUniforms((1, "test", 1), np.zeros(10_000, dtype=np.uint32))
+    assert abs(smallest.below(BernoulliThresholds.from_probabilities(0.5 * 2.0**-32)).sum() - 5000) < 5 * 50
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 100])
-def test_newcomers_leave_the_numbers_of_the_others_alone(size: int) -> None:
+def test_adding_clients_keeps_existing_draws(size: int) -> None:
     assert (
         draw_round_uniforms(3, "test", 9, size).bits.tolist()
         == draw_round_uniforms(3, "test", 9, 101).bits[:size].tolist()
     )
 
 
-def test_purposes_rounds_and_seeds_draw_apart() -> None:
+def test_draws_differ_by_purpose_round_and_seed() -> None:
     draws = [
         draw_round_uniforms(1, "a", 1, 4),
         draw_round_uniforms(1, "b", 1, 4),

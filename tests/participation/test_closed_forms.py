@@ -1,4 +1,4 @@
-"""Rates, run lengths, gaps and autocorrelations against closed forms, inside binomial bounds, seeds fixed."""
+"""Observed participation rates, streaks, gaps and autocorrelations match their closed forms, with fixed seeds."""
 
 import numpy as np
 import numpy.typing as npt
@@ -20,22 +20,24 @@ N, R = 2000, 300
 
 
 def matrix(process: Process, rounds: int) -> Matrix:
-    """Return rounds x clients."""
+    """Return a boolean matrix (rounds, clients) of the participants."""
     present = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
         present[round - 1, process.cohort(round)] = True
     return present
 
 
-def assert_binomial(hits: int, trials: int, chance: float) -> None:
-    """Five standard deviations: one in two million tests of a true law fails."""
-    bound = 5 * np.sqrt(trials * chance * (1 - chance)) + 1e-9
-    assert abs(hits - trials * chance) <= bound, f"{hits} of {trials}, expected {trials * chance:.1f} +- {bound:.1f}"
+def assert_binomial(hits: int, trials: int, probability: float) -> None:
+    """Assert that a count is within five standard deviations of its mean. A correct sampler fails once in 2 million."""
+    bound = 5 * np.sqrt(trials * probability * (1 - probability)) + 1e-9
+    assert abs(hits - trials * probability) <= bound, (
+        f"{hits} of {trials}, expected {trials * probability:.1f} +- {bound:.1f}"
+    )
 
 
-def assert_gaps(present: Matrix, law: list[float]) -> None:
-    """Compare the gaps that follow all but the last participations with P(gap = 1), P(gap = 2), ..."""
-    longest = len(law)
+def assert_gaps(present: Matrix, gap_probabilities: list[float]) -> None:
+    """Compare the observed gaps between participations with the probabilities of gaps of 1, 2, ... rounds."""
+    longest = len(gap_probabilities)
     seen = np.zeros(longest + 1, int)
     start = int(present[: R - longest].sum())
     for gap in range(1, longest + 1):
@@ -43,11 +45,11 @@ def assert_gaps(present: Matrix, law: list[float]) -> None:
         for step in range(1, gap):
             between |= present[step : R - longest + step]
         seen[gap] = int((present[: R - longest] & present[gap : R - longest + gap] & ~between).sum())
-    for gap, chance in enumerate(law, 1):
-        assert_binomial(int(seen[gap]), start, chance)
+    for gap, probability in enumerate(gap_probabilities, 1):
+        assert_binomial(int(seen[gap]), start, probability)
 
 
-def test_bernoulli_rates_are_p_for_each_client_and_each_round() -> None:
+def test_bernoulli_rates_match_probabilities() -> None:
     p = np.linspace(0.01, 0.9, N)
     present = matrix(Bernoulli(probabilities=tuple(p)).process(World(1, N)), R)
     for client in range(N):
@@ -67,12 +69,12 @@ def test_bernoulli_rounds_are_uncorrelated() -> None:
         assert_binomial(int((present[lag:] & present[:-lag]).sum()), (R - lag) * N, 0.09)
 
 
-def test_bernoulli_of_a_tiny_probability_is_exact() -> None:
+def test_bernoulli_is_exact_for_tiny_probabilities() -> None:
     present = matrix(Bernoulli(probabilities=2e-6).process(World(4, 500_000)), 100)
     assert_binomial(int(present.sum()), 50_000_000, 2e-6)
 
 
-def test_uniform_rates_and_gaps_are_those_of_size_over_n() -> None:
+def test_uniform_rates_and_gaps_match_closed_form() -> None:
     present = matrix(Uniform(size=500).process(World(5, N)), R)
     assert (present.sum(axis=1) == 500).all()
     for client in range(N):
@@ -81,13 +83,13 @@ def test_uniform_rates_and_gaps_are_those_of_size_over_n() -> None:
 
 
 @pytest.mark.parametrize(("p", "activation"), [(0.1, 0.05), (0.5, 0.05), (0.02, 0.05), (0.3, 0.9), (1.0, 0.2)])
-def test_markov_keeps_its_stationary_p_in_every_round(p: float, activation: float) -> None:
+def test_markov_is_stationary_in_every_round(p: float, activation: float) -> None:
     present = matrix(Markov(probabilities=p, activation=activation).process(World(6, 20_000)), 60)
     for round in (0, 1, 2, 20, 59):
         assert_binomial(int(present[round].sum()), 20_000, p)
 
 
-def test_markov_below_a_over_one_plus_a_never_stays_two_rounds_and_keeps_p() -> None:
+def test_rare_markov_client_never_stays_two_rounds() -> None:
     assert 0.02 < 0.05 / 1.05
     present = matrix(Markov(probabilities=0.02, activation=0.05).process(World(7, N)), R)
     assert not (present[1:] & present[:-1]).any()
@@ -95,7 +97,7 @@ def test_markov_below_a_over_one_plus_a_never_stays_two_rounds_and_keeps_p() -> 
     assert_binomial(int((~present[:-1] & present[1:]).sum()), away, 0.02 / 0.98)
 
 
-def test_markov_moves_between_its_states_at_its_two_rates() -> None:
+def test_markov_transition_rates_match_closed_form() -> None:
     present = matrix(Markov(probabilities=0.25, activation=0.1).process(World(8, N)), R)
     rise, fall = 0.1, 0.1 * 3
     assert_binomial(int((present[:-1] & ~present[1:]).sum()), int(present[:-1].sum()), fall)
@@ -119,7 +121,7 @@ def test_markov_gaps_follow_their_closed_form() -> None:
 
 
 @pytest.mark.parametrize(("p", "activation"), [(0.5, 0.05), (0.3, 0.9)])
-def test_markov_autocorrelation_is_a_power_of_one_minus_both_rates(p: float, activation: float) -> None:
+def test_markov_autocorrelation_decays_geometrically(p: float, activation: float) -> None:
     clients = 50_000
     process = Markov(probabilities=p, activation=activation)
     rise, fall = (float(rate[0]) for rate in process.rates(np.array([p])))
@@ -129,7 +131,7 @@ def test_markov_autocorrelation_is_a_power_of_one_minus_both_rates(p: float, act
         assert_binomial(int((present[4] & present[4 + lag]).sum()), clients, together)
 
 
-def test_cyclic_repeats_with_one_stretch_of_exact_length_in_each_period() -> None:
+def test_cyclic_has_one_window_of_exact_length_per_period() -> None:
     p = tuple(np.linspace(0.004, 1.0, 500))
     process = Cyclic(probabilities=p, period=20).process(World(12, 500))
     present = matrix(process, 60)
@@ -148,7 +150,7 @@ def test_cyclic_phases_are_uniform() -> None:
         assert_binomial(int(begins[round].sum()), 20_000, 0.1)
 
 
-def test_cyclic_inactive_phases_are_uniform_before_the_empty_last_round() -> None:
+def test_cyclic_inactive_window_starts_are_uniform() -> None:
     present = matrix(Cyclic(probabilities=0.2, period=10, phase="inactive").process(World(14, 20_000)), 30)
     begins = np.concatenate([present[:1], present[1:10] & ~present[:9]])
     for round in range(8):
@@ -156,7 +158,7 @@ def test_cyclic_inactive_phases_are_uniform_before_the_empty_last_round() -> Non
     assert present[9::10].sum() == 0
 
 
-def test_cyclic_with_phase_inactive_has_the_empty_last_round_of_each_period() -> None:
+def test_cyclic_inactive_leaves_last_round_of_period_empty() -> None:
     process = Cyclic(probabilities=0.1, period=100, phase="inactive").process(World(15, 5000))
     assert [process.cohort(r).size for r in (100, 200, 300)] == [0, 0, 0]
     assert process.cohort(50).size > 0
@@ -177,19 +179,19 @@ def test_cyclic_groups_take_turns() -> None:
     assert begins == {1, 2, 3, 4}
 
 
-def test_cyclic_clients_with_a_whole_period_are_always_there() -> None:
+def test_cyclic_client_with_full_window_is_always_available() -> None:
     for phase in ("uniform", "inactive"):
         process = Cyclic(probabilities=(0.999, 0.5), period=10, phase=phase).process(World(16, 2))
         assert all(0 in process.cohort(r) for r in range(1, 25))
 
 
-def test_outage_keeps_each_client_with_its_closed_form_probability() -> None:
+def test_outage_availability_matches_closed_form() -> None:
     config = Outage(rate=0.1, duration=5, share=0.4)
-    there = sum(config.process(World(seed, 1)).cohort(3).size for seed in range(3000))
-    assert_binomial(there, 3000, 0.96**5)
+    available = sum(config.process(World(seed, 1)).cohort(3).size for seed in range(3000))
+    assert_binomial(available, 3000, 0.96**5)
 
 
-def test_outage_takes_clients_together() -> None:
+def test_outage_affects_clients_jointly() -> None:
     config = Outage(rate=0.1, duration=5, share=0.4)
     both = sum(config.process(World(seed, 2)).cohort(1).size == 2 for seed in range(3000))
     assert_binomial(both, 3000, (1 - 0.1 * (1 - 0.6**2)) ** 5)
@@ -223,7 +225,7 @@ def test_all_of_multiplies_the_probabilities_of_its_parts() -> None:
     ],
     ids=lambda config: config.kind,
 )
-def test_realised_rates_are_the_probabilities_that_a_process_says_it_has(config: Participation) -> None:
+def test_observed_rates_match_reported_probabilities(config: Participation) -> None:
     process = config.process(World(19, 200))
     assert process.probabilities is not None
     rates = matrix(process, 3000).mean(axis=0)
@@ -231,7 +233,7 @@ def test_realised_rates_are_the_probabilities_that_a_process_says_it_has(config:
     assert np.abs(rates - process.probabilities).max() <= 5 * np.sqrt(0.25 / 3000)
 
 
-def test_cycles_that_meet_have_the_share_of_rounds_in_which_they_do() -> None:
+def test_all_of_counts_overlap_of_equal_periods() -> None:
     world = World(3, 12)
     cycles = AllOf(processes=(Cyclic(probabilities=0.5, period=4), Cyclic(probabilities=0.5, period=4)))
     process = cycles.process(world)
@@ -241,7 +243,7 @@ def test_cycles_that_meet_have_the_share_of_rounds_in_which_they_do() -> None:
     assert len(set(seen.tolist())) > 1  # the product is 0.25 for all
 
 
-def test_cycles_with_coprime_periods_meet_by_the_product() -> None:
+def test_all_of_multiplies_probabilities_of_coprime_periods() -> None:
     cycles = AllOf(processes=(Cyclic(probabilities=0.4, period=25), Cyclic(probabilities=0.25, period=36)))
     known = cycles.process(World(3, 12)).probabilities
     assert known is not None

@@ -32,8 +32,8 @@ def scenario(tmp_path: Path) -> Path:
     return tmp_path / "s.yaml"
 
 
-def call(*words: object) -> Result:
-    return CliRunner().invoke(app, [str(word) for word in words], catch_exceptions=False)
+def call(*arguments: object) -> Result:
+    return CliRunner().invoke(app, [str(word) for word in arguments], catch_exceptions=False)
 
 
 def test_a_schedule_can_be_written_and_replayed_with_the_same_hash(scenario: Path) -> None:
@@ -47,7 +47,7 @@ def test_a_schedule_can_be_written_and_replayed_with_the_same_hash(scenario: Pat
         assert str(a["hash"]) in said
 
 
-def test_the_number_of_rounds_can_be_given(scenario: Path) -> None:
+def test_schedule_command_accepts_number_of_rounds(scenario: Path) -> None:
     out = scenario.parent / "a.npz"
     assert "30 rounds x 20 clients" in call("schedule", scenario, "--out", out, "--rounds", 30).output
 
@@ -59,7 +59,7 @@ def test_a_corrupted_schedule_is_rejected_when_the_scenario_is_read(scenario: Pa
 
 
 @pytest.mark.slow
-def test_participation_prints_a_table_and_writes_pictures_and_numbers(scenario: Path) -> None:
+def test_participation_command_prints_table_and_writes_plots(scenario: Path) -> None:
     out = scenario.parent / "pictures"
     said = call("participation", scenario, "--rounds", 40, "--out", out).output
     for word in ("toy: bernoulli, 20 clients, 40 rounds", "cohort size", "empty rounds", "age, worst", "gaps between"):
@@ -77,10 +77,13 @@ def test_participation_prints_a_table_and_writes_pictures_and_numbers(scenario: 
     "process",
     [
         "{kind: schedule, cohorts: [[], [3], [], []]}",
-        "{kind: groups, groups: [{size: 5, process: {kind: full}}, {process: {kind: full}, joins_at: 9}]}",
+        pytest.param(
+            "{kind: groups, groups: [{size: 5, process: {kind: full}}, {process: {kind: full}, joins_at: 9}]}",
+            marks=pytest.mark.full,
+        ),
     ],
 )
-def test_processes_without_known_probabilities_or_gaps_can_be_looked_at(scenario: Path, process: str) -> None:
+def test_participation_command_handles_unknown_probabilities(scenario: Path, process: str) -> None:
     out = scenario.parent / "pictures"
     said = call("participation", scenario, "--rounds", 4, "--out", out, "--set", f"participation={process}").output
     assert "20 clients, 4 rounds" in said

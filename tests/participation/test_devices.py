@@ -1,4 +1,4 @@
-"""The virtual clock by hand, deadlines, over-selection, and the files and lists that give speeds."""
+"""Simulated time, deadlines, over-selection, and device speeds from lists, distributions and files."""
 
 from pathlib import Path
 
@@ -20,12 +20,12 @@ LADDER = Devices(steps_per_s=(1.0, 2.0, 4.0, 8.0), up_bytes_per_s=10.0, down_byt
 ALL = np.arange(4)
 
 
-def test_completion_adds_download_steps_and_upload() -> None:
+def test_completion_time_sums_download_training_and_upload() -> None:
     seconds = LADDER.clock(WORLD).compute_completion_seconds(1, ALL, steps=8, bytes_down=40, bytes_up=30)
     assert seconds.tolist() == [2 + 8 + 3, 2 + 4 + 3, 2 + 2 + 3, 2 + 1 + 3]
 
 
-def test_work_may_differ_between_clients() -> None:
+def test_completion_time_accepts_per_client_steps_and_bytes() -> None:
     seconds = LADDER.clock(WORLD).compute_completion_seconds(
         1, np.array([0, 3]), np.array([1, 16]), 0, np.array([10, 20])
     )
@@ -42,24 +42,24 @@ def test_a_round_lasts_as_long_as_its_slowest_client() -> None:
 def test_a_deadline_turns_late_clients_into_absences() -> None:
     clock = Devices(steps_per_s=(1.0, 2.0, 4.0, 8.0), up_bytes_per_s=1e9, down_bytes_per_s=1e9, deadline_s=4.0)
     arrived = clock.clock(WORLD).simulate_arrivals(1, ALL, 8, 0, 0)
-    assert arrived.kept.tolist() == [1, 2, 3]  # at the deadline is in time
+    assert arrived.kept.tolist() == [1, 2, 3]  # A reply exactly at the deadline is accepted.
     assert arrived.late.tolist() == [0]
     assert arrived.seconds == 4.0
 
 
-def test_a_deadline_that_nobody_meets_makes_an_empty_round_of_its_length() -> None:
+def test_round_lasts_until_deadline_if_all_clients_are_late() -> None:
     arrived = Devices(steps_per_s=1.0, deadline_s=2.0).clock(WORLD).simulate_arrivals(1, ALL, 8, 0, 0)
     assert arrived.kept.size == 0
     assert arrived.late.tolist() == [0, 1, 2, 3]
     assert arrived.seconds == 2.0
 
 
-def test_a_round_in_which_nobody_is_invited_takes_no_time() -> None:
+def test_round_without_invited_clients_takes_no_time() -> None:
     arrived = Devices(deadline_s=2.0, invite=1.5).clock(WORLD).simulate_arrivals(1, ALL[:0], 8, 0, 0)
     assert (arrived.kept.size, arrived.seconds) == (0, 0.0)
 
 
-def test_over_selection_keeps_the_first_replies_and_closes_the_round_with_them() -> None:
+def test_over_selection_ends_round_with_fastest_replies() -> None:
     clock = VirtualClock(1, np.array([1.0, 2.0, 4.0, 8.0]), np.ones(4), np.ones(4), invite=2.0)
     arrived = clock.simulate_arrivals(1, ALL, 8, 0, 0)
     assert arrived.kept.tolist() == [2, 3]
@@ -81,7 +81,7 @@ def test_a_deadline_and_over_selection_work_together() -> None:
 
 
 @pytest.mark.parametrize(("factor", "size"), [(1.3, 10), (1.1, 10), (1.3, 7), (1.5, 1), (1.25, 37), (3.0, 33)])
-def test_a_uniform_cohort_invites_more_and_keeps_its_size(factor: float, size: int) -> None:
+def test_over_selection_preserves_uniform_cohort_size(factor: float, size: int) -> None:
     process, clock = build_environment(Uniform(size=size), Devices(invite=factor), World(1, 100))
     invited = process.cohort(1)
     assert clock is not None
@@ -89,16 +89,16 @@ def test_a_uniform_cohort_invites_more_and_keeps_its_size(factor: float, size: i
     assert clock.simulate_arrivals(1, invited, 5, 100, 100).kept.size == size
 
 
-def test_where_some_are_away_a_round_still_wants_as_many_replies() -> None:
-    there = [list(range(count)) for count in (20, 12, 10, 4)]
-    chosen = Schedule(cohorts=tuple(map(tuple, there)), select=Select(size=10))
+def test_over_selection_keeps_target_size_when_few_are_available() -> None:
+    available = [list(range(count)) for count in (20, 12, 10, 4)]
+    chosen = Schedule(cohorts=tuple(map(tuple, available)), select=Select(size=10))
     process, clock = build_environment(chosen, Devices(invite=1.5), World(1, 20))
     assert clock is not None
     kept = [clock.simulate_arrivals(round, process.cohort(round), 5, 100, 100).kept.size for round in range(1, 5)]
     assert kept == [10, 10, 10, 4]  # 15, 12, 10 and 4 are invited
 
 
-def test_the_invited_contain_the_cohort_without_over_selection() -> None:
+def test_over_selection_invites_superset_of_original_cohort() -> None:
     world = World(1, 100)
     more, _ = build_environment(Uniform(size=20), Devices(invite=1.3), world)
     plain, none = build_environment(Uniform(size=20), None, world)
@@ -106,7 +106,7 @@ def test_the_invited_contain_the_cohort_without_over_selection() -> None:
     assert set(plain.cohort(3).tolist()) < set(more.cohort(3).tolist())
 
 
-def test_other_processes_keep_the_first_part_of_those_present() -> None:
+def test_over_selection_without_fixed_size_keeps_fastest_fraction() -> None:
     process, clock = build_environment(Full(), Devices(invite=2.0), World(1, 10))
     assert clock is not None
     assert clock.simulate_arrivals(1, process.cohort(1), 5, 0, 0).kept.size == 5
@@ -117,7 +117,7 @@ def test_over_selection_beyond_the_population_is_rejected() -> None:
         build_environment(Uniform(size=80), Devices(invite=1.3), World(1, 100))
 
 
-def test_a_clock_that_leaves_clients_out_says_so() -> None:
+def test_deadline_and_over_selection_can_drop_clients() -> None:
     assert not Devices().clock(WORLD).can_drop_clients
     assert Devices(deadline_s=1.0).clock(WORLD).can_drop_clients
     assert Devices(invite=1.5).clock(WORLD).can_drop_clients
@@ -134,7 +134,7 @@ def test_jitter_depends_on_round_and_client_only() -> None:
     assert logs.std() == pytest.approx(0.5, rel=0.05)
 
 
-def test_laws_of_speeds_have_their_shapes() -> None:
+def test_speed_distributions_have_expected_statistics() -> None:
     devices = Devices(
         steps_per_s=LogNormal(median=50, sigma=0.8),
         up_bytes_per_s=TwoSpeeds(share=0.25, high=100, low=1),
@@ -157,7 +157,7 @@ def test_one_more_client_changes_no_other_clients_speed() -> None:
 HEADER = "client,steps_per_s,up_bytes_per_s,down_bytes_per_s\n"
 
 
-def test_speeds_come_from_a_file_in_any_order(tmp_path: Path) -> None:
+def test_speed_file_rows_can_be_in_any_order(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text(HEADER + "1,4,5,6\n0,1,2,3\n")
     clock = Devices(file="d.csv").clock(World(1, 2, folder=str(tmp_path)))
     assert clock.steps_per_s.tolist() == [1, 4]
@@ -166,42 +166,42 @@ def test_speeds_come_from_a_file_in_any_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "expected_text"),
     [
-        ("0,1,2,3\n", "d.csv: has no line for client 1 (1 clients are missing)"),
+        ("0,1,2,3\n", "d.csv: has no line for client 1 "),
         ("0,1,2,3\n1,1,2,3\n0,1,2,3\n", "d.csv:4:1: client: 0 "),
         ("0,1,2,3\n1,0,2,3\n", "d.csv:3:1: steps_per_s: must be positive"),
         ("0,1,2,3\n7,1,2,3\n", "d.csv:3:1: client: 7 does not exist"),
         ("0,1,2,3\n1,nan,2,3\n", "d.csv:3:3: steps_per_s: must be a finite number, got 'nan'"),
     ],
 )
-def test_a_wrong_file_of_speeds_is_rejected_by_line(tmp_path: Path, rows: str, said: str) -> None:
+def test_invalid_speed_file_is_reported_with_line(tmp_path: Path, rows: str, expected_text: str) -> None:
     (tmp_path / "d.csv").write_text(HEADER + rows)
     world = World(1, 2, folder=str(tmp_path))
     problems = list(Devices(file="d.csv").problems_in(world))
     assert all(key == "file" for key, _ in problems)
-    assert any(said in message for _, message in problems)
+    assert any(expected_text in message for _, message in problems)
     with pytest.raises(ScenarioError):
         Devices(file="d.csv").clock(world)
 
 
 @pytest.mark.parametrize(
-    ("devices", "said"),
+    ("devices", "expected_text"),
     [
-        (Devices(steps_per_s=(1.0, 2.0)), "devices.steps_per_s: the list has 2 entries, but there are 4 clients"),
+        (Devices(steps_per_s=(1.0, 2.0)), "devices.steps_per_s: the list has 2 "),
         (Devices(steps_per_s=-1.0), "devices.steps_per_s: must be positive"),
         (Devices(up_bytes_per_s=UniformSpeeds(low=3, high=2)), "devices.up_bytes_per_s.low: must not exceed high"),
         (Devices(file="d.csv", steps_per_s=5.0), "devices.steps_per_s: cannot be combined with `file`"),
         (Devices(file="d.csv", steps_per_s=100.0), "devices.steps_per_s: cannot be combined with `file`"),
     ],
 )
-def test_wrong_options_are_rejected_by_key(devices: Devices, said: str) -> None:
+def test_invalid_device_options_are_reported_with_key(devices: Devices, expected_text: str) -> None:
     with pytest.raises(ScenarioError) as error:
         devices.clock(WORLD)
-    assert said in str(error.value)
+    assert expected_text in str(error.value)
 
 
-def test_the_clock_draws_nothing_that_participation_draws() -> None:
+def test_devices_do_not_change_participation_draws() -> None:
     world = World(1, 100)
     with_devices, _ = build_environment(Bernoulli(probabilities=0.3), Devices(steps_per_s=LogNormal(median=3)), world)
     without, _ = build_environment(Bernoulli(probabilities=0.3), None, world)

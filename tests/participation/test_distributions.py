@@ -11,15 +11,15 @@ from fedsim.participation.processes.bernoulli import Bernoulli
 COUNTS = np.array([[8, 2, 0], [0, 0, 5], [0, 0, 0], [3, 3, 3]])
 
 
-def test_label_dirichlet_is_the_clipped_product_with_the_luck_of_the_classes() -> None:
+def test_label_dirichlet_matches_its_formula() -> None:
     world = World(7, 4, lambda: COUNTS)
-    luck = stream(7, "participation.law").dirichlet(np.full(3, 0.5))
+    class_weights = stream(7, "participation.law").dirichlet(np.full(3, 0.5))
     kappa = np.array([[0.8, 0.2, 0.0], [0.0, 0.0, 1.0], [0.0, 0.0, 0.0], [1 / 3, 1 / 3, 1 / 3]])
-    expected = np.clip(0.1 * 3 * (kappa @ luck), 0.02, 1.0)
+    expected = np.clip(0.1 * 3 * (kappa @ class_weights), 0.02, 1.0)
     np.testing.assert_array_equal(LabelDirichlet(alpha=0.5, mean=0.1, min=0.02).draw(world), expected)
 
 
-def test_label_dirichlet_gives_the_mean_to_clients_with_all_labels_alike() -> None:
+def test_label_dirichlet_gives_mean_to_clients_with_balanced_labels() -> None:
     world = World(7, 4, lambda: COUNTS)
     assert LabelDirichlet(mean=0.1).draw(world)[3] == pytest.approx(0.1)
 
@@ -50,33 +50,33 @@ def test_beta_has_its_mean_and_respects_the_minimum() -> None:
     assert np.maximum(drawn, 0.05).mean() == pytest.approx(0.25, abs=0.005)
 
 
-def test_uniform_law_fills_its_range() -> None:
+def test_uniform_distribution_covers_its_range() -> None:
     drawn = UniformLaw(low=0.2, high=0.4).draw(World(1, 100_000))
     assert 0.2 <= drawn.min() < 0.2001
     assert 0.3999 < drawn.max() <= 0.4
     assert drawn.mean() == pytest.approx(0.3, abs=0.001)
 
 
-@pytest.mark.parametrize("law", [Beta(), UniformLaw(), TwoLevel()], ids=lambda law: law.law)
-def test_every_law_gives_probabilities_in_range(law: Law) -> None:
-    drawn = law.draw(World(3, 5000))
+@pytest.mark.parametrize("distribution", [Beta(), UniformLaw(), TwoLevel()], ids=lambda distribution: distribution.law)
+def test_distributions_give_valid_probabilities(distribution: Law) -> None:
+    drawn = distribution.draw(World(3, 5000))
     assert ((drawn > 0) & (drawn <= 1)).all()
 
 
-@pytest.mark.parametrize("law", [Beta(), UniformLaw()], ids=lambda law: law.law)
-def test_one_more_client_changes_nobody_elses_probability(law: Law) -> None:
-    np.testing.assert_array_equal(law.draw(World(3, 501))[:500], law.draw(World(3, 500)))
+@pytest.mark.parametrize("distribution", [Beta(), UniformLaw()], ids=lambda distribution: distribution.law)
+def test_adding_a_client_keeps_other_probabilities(distribution: Law) -> None:
+    np.testing.assert_array_equal(distribution.draw(World(3, 501))[:500], distribution.draw(World(3, 500)))
 
 
-def test_laws_are_found_by_the_word_in_the_scenario() -> None:
+def test_distributions_are_listed_by_scenario_name() -> None:
     assert all(cls.__dataclass_fields__["law"].default == word for word, cls in laws().items())
 
 
-def test_a_number_and_a_list_are_themselves() -> None:
+def test_number_and_list_resolve_to_their_values() -> None:
     assert resolve(0.25, World(1, 3)).tolist() == [0.25] * 3
     assert resolve((0.1, 0.2, 0.3), World(1, 3)).tolist() == [0.1, 0.2, 0.3]
 
 
-def test_a_law_with_an_empty_range_is_rejected_by_key() -> None:
+def test_distribution_with_empty_range_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"participation\.probabilities\.low: .*high"):
         Bernoulli(probabilities=UniformLaw(low=0.5, high=0.4)).process(World(1, 3))

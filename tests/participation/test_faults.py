@@ -1,4 +1,4 @@
-"""Injected faults: keyed by (seed, round, client), at most one a client, with their probabilities."""
+"""Injected faults depend only on (seed, round, client), exclude each other and have the configured rates."""
 
 import csv
 from pathlib import Path
@@ -13,10 +13,10 @@ CLIENTS = np.arange(20_000)
 
 
 def test_no_fault_is_the_default() -> None:
-    assert not any(struck.any() for struck in Faults().events(1, 1, CLIENTS).values())
+    assert not any(mask.any() for mask in Faults().events(1, 1, CLIENTS).values())
 
 
-def test_certain_faults_strike_everybody_with_the_first_of_them() -> None:
+def test_crash_takes_precedence_over_other_faults() -> None:
     events = Faults(crash=1.0, message_loss=1.0, nan=1.0).events(1, 1, CLIENTS)
     assert events["crash"].all()
     assert not events["message_loss"].any()
@@ -27,20 +27,20 @@ def test_faults_have_their_probabilities_and_exclude_each_other() -> None:
     events = Faults(crash=0.1, message_loss=0.2, nan=0.3).events(5, 3, CLIENTS)
     expected = {"crash": 0.1, "message_loss": 0.9 * 0.2, "nan": 0.9 * 0.8 * 0.3}
     for kind in FAULTS:
-        chance = expected[kind]
-        bound = 5 * np.sqrt(20_000 * chance * (1 - chance))
-        assert abs(events[kind].sum() - 20_000 * chance) < bound
+        probability = expected[kind]
+        bound = 5 * np.sqrt(20_000 * probability * (1 - probability))
+        assert abs(events[kind].sum() - 20_000 * probability) < bound
     assert np.sum(list(events.values()), axis=0).max() == 1
 
 
-def test_what_strikes_a_client_does_not_depend_on_the_company() -> None:
+def test_client_fault_is_independent_of_other_participants() -> None:
     faults = Faults(crash=0.3, nan=0.3)
     everyone, some = faults.events(1, 9, CLIENTS), np.array([3, 77, 1234])
-    for kind, struck in faults.events(1, 9, some).items():
-        assert struck.tolist() == everyone[kind][some].tolist()
+    for kind, mask in faults.events(1, 9, some).items():
+        assert mask.tolist() == everyone[kind][some].tolist()
 
 
-def test_rounds_and_seeds_draw_apart() -> None:
+def test_faults_are_independent_across_rounds_and_seeds() -> None:
     faults = Faults(crash=0.5)
     first = faults.events(1, 1, CLIENTS)["crash"]
     for seed, round in ((1, 2), (2, 1)):
@@ -48,7 +48,7 @@ def test_rounds_and_seeds_draw_apart() -> None:
         assert abs((first & other).sum() - 5000) < 5 * np.sqrt(20_000 * 0.25 * 0.75)
 
 
-def test_one_kind_of_fault_moves_no_other_kinds_draws() -> None:
+def test_enabling_one_fault_keeps_draws_of_other_faults() -> None:
     alone = Faults(nan=0.2).events(1, 1, CLIENTS)["nan"]
     beside = Faults(crash=0.1, nan=0.2).events(1, 1, CLIENTS)
     assert beside["nan"].tolist() == (alone & ~beside["crash"]).tolist()
@@ -70,7 +70,7 @@ def columns(folder: Path, *names: str) -> list[tuple[float, ...]]:
         return [tuple(float(row[name]) for name in names) for row in csv.DictReader(file)]
 
 
-def test_a_crashed_client_is_no_reply_among_the_first(tmp_path: Path) -> None:
+def test_crashed_client_does_not_count_toward_over_selection(tmp_path: Path) -> None:
     fedsim.run(
         QUADRATIC,
         participation={"kind": "uniform", "size": 4},
@@ -78,13 +78,13 @@ def test_a_crashed_client_is_no_reply_among_the_first(tmp_path: Path) -> None:
         faults={"crash": 0.3},
         out=tmp_path / "run",
     )
-    found = columns(tmp_path / "run", "cohort_size", "num_crashed", "num_surplus")
-    assert [(size, size + crashed + surplus) for size, crashed, surplus in found] == [(4, 8)] * 6
-    assert any(crashed for _, crashed, _ in found)
+    result = columns(tmp_path / "run", "cohort_size", "num_crashed", "num_surplus")
+    assert [(size, size + crashed + surplus) for size, crashed, surplus in result] == [(4, 8)] * 6
+    assert any(crashed for _, crashed, _ in result)
 
 
 @pytest.mark.slow
-def test_the_known_probability_is_that_of_a_reply(tmp_path: Path) -> None:
+def test_known_probabilities_account_for_faults(tmp_path: Path) -> None:
     strategy = {"name": "fedavg", "normalise": "inverse_probability", "server_lr": 0.0}
     run = fedsim.run(
         QUADRATIC,
@@ -105,7 +105,7 @@ def test_the_known_probability_is_that_of_a_reply(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("strategy", "vectors"), [("fedavg", 2), ("scaffold", 4), ("fisher", 4)])
-def test_the_clock_counts_all_vectors_that_travel(tmp_path: Path, strategy: str, vectors: int) -> None:
+def test_simulated_time_counts_all_transmitted_vectors(tmp_path: Path, strategy: str, vectors: int) -> None:
     fedsim.run(
         QUADRATIC,
         rounds=2,

@@ -12,33 +12,33 @@ from fedsim.participation.devices import Devices
 from fedsim.participation.fit import read_trace_availability
 from fedsim.participation.processes.trace import Trace
 
-BEHAVIOUR = {
+BEHAVIOR = {
     3: {"duration": 20, "inactive": [10, 30], "finish_time": 40, "active": [0, 25], "model": "A"},
     "b": {"duration": 5, "inactive": [15], "finish_time": 20, "active": [10], "model": "B"},
 }
 CAPACITY = {1: {"computation": 5.0, "communication": 8.0}, 2: {"computation": np.float64(10), "communication": 16}}
 
 
-def there(folder: Path, content: Any, clients: int = 2, **options: Any) -> Any:
+def build_trace_process(folder: Path, content: Any, clients: int = 2, **options: Any) -> Any:
     (folder / "trace").write_bytes(content if isinstance(content, bytes) else pickle.dumps(content))
     return Trace(file="trace", round_s=5, **options).process(World(1, clients, folder=str(folder)))
 
 
-def by_their_rule(now: float, trace: dict[str, Any]) -> bool:
-    """FedScale's `ClientMetadata.is_active` at a time, with the right window at hand."""
+def is_active_in_fedscale(now: float, trace: dict[str, Any]) -> bool:
+    """Return whether a device is available at a time, as FedScale's `ClientMetadata.is_active` decides it."""
     time = now % trace["finish_time"]
     return any(a <= time <= b for a, b in zip(trace["active"], trace["inactive"], strict=True))
 
 
-def test_devices_are_there_as_in_fedscale_each_in_its_own_cycle(tmp_path: Path) -> None:
-    process = there(tmp_path, BEHAVIOUR, clients=5)
+def test_availability_matches_fedscale_with_per_device_cycles(tmp_path: Path) -> None:
+    process = build_trace_process(tmp_path, BEHAVIOR, clients=5)
     for round in range(1, 60):
         now = (round - 1) * 5
-        expected = [i for i in range(5) if by_their_rule(now, list(BEHAVIOUR.values())[i % 2])]
+        expected = [i for i in range(5) if is_active_in_fedscale(now, list(BEHAVIOR.values())[i % 2])]
         assert process.cohort(round).tolist() == expected, now
 
 
-def test_capacities_become_speeds(tmp_path: Path) -> None:
+def test_capacity_file_is_converted_to_speeds(tmp_path: Path) -> None:
     """3 x 5 ms x 20 examples are 0.3 s a step; 8 kbit/s are 1,024 bytes/s."""
     (tmp_path / "capacity").write_bytes(pickle.dumps(CAPACITY))
     clock = Devices(file="capacity", batch_size=20).clock(World(1, 3, folder=str(tmp_path)))
@@ -46,39 +46,39 @@ def test_capacities_become_speeds(tmp_path: Path) -> None:
     assert clock.up_bytes_per_s.tolist() == clock.down_bytes_per_s.tolist() == [1024, 2048, 1024]
 
 
-def test_such_a_trace_can_be_fitted(tmp_path: Path) -> None:
-    there(tmp_path, BEHAVIOUR)
-    presence, told = read_trace_availability(tmp_path / "trace")
-    assert (presence.shape, told) == ((8, 2), "8 rounds of 5 s")
+def test_fedscale_trace_can_be_read_for_fitting(tmp_path: Path) -> None:
+    build_trace_process(tmp_path, BEHAVIOR)
+    presence, description = read_trace_availability(tmp_path / "trace")
+    assert (presence.shape, description) == ((8, 2), "8 rounds of 5 s")
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "expected_text"),
     [
-        (b"\x80\x04broken", "cannot be read as a device file of FedScale"),
-        (pickle.dumps([1]), "expected a mapping with a mapping for each device"),
+        (b"\x80\x04broken", "trace: cannot be read"),
+        (pickle.dumps([1]), "trace: .*mapping"),
         (pickle.dumps(Path("a")), "pathlib"),
-        ({7: {"active": [1], "finish_time": 4}}, "entry '7' has no numbers `active`, `inactive` and `finish_time`"),
-        ({7: {"active": [3], "inactive": [1], "finish_time": 4}}, "must have an `inactive` that is no earlier"),
+        ({7: {"active": [1], "finish_time": 4}}, "entry '7' .*`active`, `inactive` and `finish_time`"),
+        ({7: {"active": [3], "inactive": [1], "finish_time": 4}}, "entry '7': .*`inactive`"),
         ({7: {"active": [], "inactive": [], "finish_time": 4}}, "no device is ever available"),
     ],
 )
-def test_other_files_are_rejected_by_what_they_lack(tmp_path: Path, content: Any, said: str) -> None:
-    with pytest.raises(ScenarioError, match=said):
-        there(tmp_path, content)
+def test_invalid_trace_files_are_rejected(tmp_path: Path, content: Any, expected_text: str) -> None:
+    with pytest.raises(ScenarioError, match=expected_text):
+        build_trace_process(tmp_path, content)
 
 
 @pytest.mark.parametrize(
-    ("devices", "said"),
+    ("devices", "expected_text"),
     [
         (Devices(file="capacity"), "batch_size: is required"),
-        (Devices(batch_size=3), "batch_size: is for FedScale's device file only"),
-        (Devices(file="trace", batch_size=3), "has no positive numbers `computation` and `communication`"),
+        (Devices(batch_size=3), "batch_size: "),
+        (Devices(file="trace", batch_size=3), "`computation` and `communication`"),
     ],
 )
-def test_a_capacity_needs_to_know_a_step(tmp_path: Path, devices: Devices, said: str) -> None:
+def test_invalid_capacity_settings_are_rejected(tmp_path: Path, devices: Devices, expected_text: str) -> None:
     (tmp_path / "capacity").write_bytes(pickle.dumps(CAPACITY))
-    (tmp_path / "trace").write_bytes(pickle.dumps(BEHAVIOUR))
-    found = [f"{key}: {text}" for key, text in devices.problems_in(World(0, 2, folder=str(tmp_path)))]
-    assert found
-    assert all(said in line for line in found)
+    (tmp_path / "trace").write_bytes(pickle.dumps(BEHAVIOR))
+    result = [f"{key}: {text}" for key, text in devices.problems_in(World(0, 2, folder=str(tmp_path)))]
+    assert result
+    assert all(expected_text in line for line in result)

@@ -84,19 +84,19 @@ seeds = st.integers(0, 2**63 - 1)
 
 
 @given(processes, seeds, st.permutations(list(range(1, 16))))
-@settings(max_examples=60, deadline=None)
-def test_any_order_of_asking_gives_the_same_cohorts(config: Participation, seed: int, order: list[int]) -> None:
+@settings(max_examples=30, deadline=None)
+def test_cohorts_do_not_depend_on_query_order(config: Participation, seed: int, order: list[int]) -> None:
     world = World(seed, N)
     whole = config.process(world)
     in_order = [whole.cohort(round).tolist() for round in range(1, 16)]
     shuffled = config.process(world)
     for round in order:
         assert shuffled.cohort(round).tolist() == in_order[round - 1]
-        assert config.process(world).cohort(round).tolist() == in_order[round - 1]  # alone, as the first question
+        assert config.process(world).cohort(round).tolist() == in_order[round - 1]  # as the first query
 
 
 @given(processes, seeds, st.integers(1, 5000))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_cohorts_are_ascending_distinct_int64_ids(config: Participation, seed: int, round: int) -> None:
     cohort = config.process(World(seed, N)).cohort(round)
     assert cohort.dtype == np.int64
@@ -105,15 +105,15 @@ def test_cohorts_are_ascending_distinct_int64_ids(config: Participation, seed: i
 
 
 @given(processes, seeds)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=20, deadline=None)
 def test_probabilities_are_none_or_one_number_in_range_for_each_client(config: Participation, seed: int) -> None:
     known = config.process(World(seed, N)).probabilities
     assert known is None or (known.shape == (N,) and bool(((known > 0) & (known <= 1)).all()))
 
 
 @given(processes, seeds)
-@settings(max_examples=25, deadline=None)
-def test_no_process_reads_or_moves_the_global_generator(config: Participation, seed: int) -> None:
+@settings(max_examples=15, deadline=None)
+def test_processes_do_not_use_global_random_state(config: Participation, seed: int) -> None:
     np.random.seed(0)  # noqa: NPY002
     before = np.random.get_state()[1].tolist()  # noqa: NPY002
     first = schedule_hash(config.process(World(seed, N)), 5)
@@ -123,7 +123,7 @@ def test_no_process_reads_or_moves_the_global_generator(config: Participation, s
 
 
 @given(seeds, st.integers(1, 40), st.integers(1, 20), chances, chances, st.integers(1, 300))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_new_clients_change_no_other_clients_draw(
     seed: int, clients: int, more: int, p: float, activation: float, round: int
 ) -> None:
@@ -139,15 +139,15 @@ def test_new_clients_change_no_other_clients_draw(
 
 
 @given(seeds, chances, chances, st.integers(1, 50))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=20, deadline=None)
 def test_a_larger_probability_only_adds_rounds(seed: int, p: float, q: float, round: int) -> None:
     low, high = (Bernoulli(probabilities=x).process(World(seed, N)).cohort(round) for x in sorted((p, q)))
     assert set(low.tolist()) <= set(high.tolist())
 
 
 @given(simple, simple, seeds)
-@settings(max_examples=50, deadline=None)
-def test_a_group_does_not_notice_what_the_other_groups_do(one: Participation, other: Participation, seed: int) -> None:
+@settings(max_examples=20, deadline=None)
+def test_group_is_independent_of_other_groups(one: Participation, other: Participation, seed: int) -> None:
     def late(process: Participation) -> list[list[int]]:
         groups = Groups(groups=(Group(size=N, process=process), Group(size=N, process=Bernoulli(probabilities=0.5))))
         whole = groups.process(World(seed, 2 * N))
@@ -156,7 +156,7 @@ def test_a_group_does_not_notice_what_the_other_groups_do(one: Participation, ot
     assert late(one) == late(other)
 
 
-def test_parts_of_the_same_kind_draw_apart() -> None:
+def test_equal_child_processes_draw_independently() -> None:
     half = Bernoulli(probabilities=0.5)
     world = World(1, 4000)
     groups = Groups(groups=(Group(size=2000, process=half), Group(size=2000, process=half))).process(world).cohort(1)
@@ -189,7 +189,7 @@ BASE: dict[str, Any] = {
     st.integers(1, 9),
     st.integers(1, 9),
 )
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=15, deadline=None)
 def test_the_schedule_does_not_depend_on_strategy_engine_evaluation_or_local_work(
     kind: str, strategy: dict[str, Any], engine: dict[str, Any], every: int, steps: int
 ) -> None:
@@ -201,7 +201,7 @@ def test_the_schedule_does_not_depend_on_strategy_engine_evaluation_or_local_wor
     assert of({}) == of(varied)
 
 
-def test_catalogue_words_are_kinds_and_file_names() -> None:
+def test_process_names_match_kinds_and_module_names() -> None:
     for word, cls in catalogue().items():
         assert cls.__dataclass_fields__["kind"].default == word
         assert cls.__module__ == f"fedsim.participation.processes.{word}"

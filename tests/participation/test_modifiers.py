@@ -44,7 +44,7 @@ Matrix = npt.NDArray[np.bool_]
 
 
 def matrix(process: Process, rounds: int) -> Matrix:
-    """Return rounds x clients."""
+    """Return a boolean matrix (rounds, clients) of the participants."""
     present = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
         present[round - 1, process.cohort(round)] = True
@@ -75,23 +75,23 @@ def interleaved(t: int) -> float:
 @pytest.mark.parametrize(
     "process", [Bernoulli(probabilities=0.2), Markov(probabilities=0.2), Cyclic(probabilities=0.2, period=10)]
 )
-def test_probabilities_follow_the_closed_form(
+def test_modulated_probabilities_match_closed_form(
     process: Participation, modulation: Modulation, law: Callable[[int], float], mean: float | None
 ) -> None:
     n, rounds = 3000, 40
-    found = replace(process, modulate=modulation).process(World(3, n))
+    result = replace(process, modulate=modulation).process(World(3, n))
     exact = np.array([0.2 * law(t) for t in range(1, rounds + 1)])
-    came = matrix(found, rounds).mean(axis=1)
-    assert np.abs(came - exact).max() <= 5 * np.sqrt(0.2 * 0.8 / n)
-    assert (came[exact == 0] == 0).all()
-    assert found.probabilities is not None
+    observed = matrix(result, rounds).mean(axis=1)
+    assert np.abs(observed - exact).max() <= 5 * np.sqrt(0.2 * 0.8 / n)
+    assert (observed[exact == 0] == 0).all()
+    assert result.probabilities is not None
     expected = exact[:20].mean() if mean is None else 0.2 * mean
-    if isinstance(process, Cyclic):  # each client has the rounds that it has, high or low
+    if isinstance(process, Cyclic):  # A client's window can fall into high or low rounds.
         here = matrix(process.process(World(3, n)), 20) * (exact[:20, None] / 0.2)
-        np.testing.assert_allclose(found.probabilities, here.mean(axis=0), rtol=1e-13)
-        assert found.probabilities.mean() == pytest.approx(expected, rel=0.05)
+        np.testing.assert_allclose(result.probabilities, here.mean(axis=0), rtol=1e-13)
+        assert result.probabilities.mean() == pytest.approx(expected, rel=0.05)
     else:
-        np.testing.assert_allclose(found.probabilities, expected, rtol=1e-13)
+        np.testing.assert_allclose(result.probabilities, expected, rtol=1e-13)
 
 
 STAIRS = Staircase(period=20, low=0.2)
@@ -103,22 +103,27 @@ HALVES = Groups(groups=(Group(share=0.5, process=DAYS), Group(process=Bernoulli(
 @pytest.mark.parametrize(
     "config",
     [
-        replace(DAYS, modulate=STAIRS),
         replace(DAYS, modulate=Interleaved(cutoff=0.3)),
-        replace(DAYS, probabilities=0.25, phase="turns", modulate=STAIRS),
-        replace(HALVES, modulate=STAIRS),
         AllOf(processes=(DAYS, HALVES)),
-        AllOf(processes=(Bernoulli(probabilities=0.9), DAYS, Bernoulli(probabilities=0.5, modulate=STAIRS))),
-        AllOf(processes=(DAYS, replace(DAYS, select=Select(size=3)))),
-        AllOf(processes=(SWINGS, SWINGS)),
-        AllOf(processes=(AllOf(processes=(DAYS, Full())), DAYS)),
-        AllOf(processes=(Separation(rounds=4, size=3), DAYS)),
         Separation(rounds=4, size=3, modulate=Staircase(period=4, low=0.2)),
+        *(
+            pytest.param(config, marks=pytest.mark.full)
+            for config in (
+                replace(DAYS, modulate=STAIRS),
+                replace(DAYS, probabilities=0.25, phase="turns", modulate=STAIRS),
+                replace(HALVES, modulate=STAIRS),
+                AllOf(processes=(Bernoulli(probabilities=0.9), DAYS, Bernoulli(probabilities=0.5, modulate=STAIRS))),
+                AllOf(processes=(DAYS, replace(DAYS, select=Select(size=3)))),
+                AllOf(processes=(SWINGS, SWINGS)),
+                AllOf(processes=(AllOf(processes=(DAYS, Full())), DAYS)),
+                AllOf(processes=(Separation(rounds=4, size=3), DAYS)),
+            )
+        ),
     ],
     ids=lambda config: config.kind,
 )
 @pytest.mark.slow
-def test_parts_that_follow_the_same_rounds_meet_as_often_as_is_known(config: Participation) -> None:
+def test_correlated_periodic_processes_report_true_probabilities(config: Participation) -> None:
     process, rounds = config.process(World(5, 12)), 3000
     known = process.probabilities
     assert known is not None
@@ -136,26 +141,25 @@ def test_parts_that_follow_the_same_rounds_meet_as_often_as_is_known(config: Par
     ],
     ids=lambda config: config.kind,
 )
-def test_how_often_they_meet_is_unknown_where_it_cannot_be_counted(config: Participation) -> None:
+def test_probabilities_are_unknown_if_overlap_cannot_be_counted(config: Participation) -> None:
     assert config.process(World(5, 12)).probabilities is None
     assert replace(config, modulate=None).process(World(5, 12)).probabilities is not None or config.kind == "all_of"
 
 
-def test_factors_are_exact_and_never_above_one() -> None:
+def test_modulation_factors_are_exact_and_at_most_one() -> None:
     one = Sine(period=20, amplitude=0.3)
     np.testing.assert_allclose([one.factor(t) for t in range(1, 61)], [sine(t) for t in range(1, 61)], rtol=1e-14)
     assert all(0 <= Sine(period=p, amplitude=0.5).factor(t) <= 1 for p in range(3, 40) for t in range(1, 80))
     assert [Staircase(period=5, low=0.1).factor(t) for t in range(1, 6)] == [1, 1, 1, 0.1, 0.1]
 
 
-@pytest.mark.slow
-def test_modulated_coins_of_clients_are_independent() -> None:
+def test_modulation_keeps_clients_independent() -> None:
     config = Bernoulli(probabilities=0.5, modulate=Staircase(period=4, low=0.5))
-    present = np.stack([matrix(config.process(World(seed, 2)), 3)[2] for seed in range(4000)])
+    present = matrix(config.process(World(0, 8000)), 3)[2].reshape(4000, 2)
     assert present.all(axis=1).mean() == pytest.approx(0.25**2, abs=5 * np.sqrt(0.06 / 4000))
 
 
-def test_interleaved_needs_the_probabilities_and_leaves_nobody_out_for_ever() -> None:
+def test_interleaved_rejects_unknown_or_too_low_probabilities() -> None:
     cut = Interleaved(cutoff=0.1)
     with pytest.raises(ScenarioError, match=r"modulate.kind: interleaved .*p_i"):
         Schedule(cohorts=((0,),), modulate=cut).process(World(1, 2))
@@ -179,17 +183,17 @@ def test_interleaved_needs_the_probabilities_and_leaves_nobody_out_for_ever() ->
     ],
     ids=lambda c: f"{c.kind}-{'m' if c.modulate else ''}",
 )
-def test_select_takes_what_it_may_of_those_available(config: Participation) -> None:
+def test_select_samples_up_to_size_of_available_clients(config: Participation) -> None:
     process, available = config.process(World(7, 40)), replace(config, select=None).process(World(7, 40))
     for round in range(1, 101):
-        found, there = process.cohort(round), available.cohort(round)
-        assert set(found.tolist()) <= set(there.tolist())
-        assert len(found) == min(5, len(there))
-        assert found.dtype == np.int64
-        assert (np.diff(found) > 0).all()
+        result, there = process.cohort(round), available.cohort(round)
+        assert set(result.tolist()) <= set(there.tolist())
+        assert len(result) == min(5, len(there))
+        assert result.dtype == np.int64
+        assert (np.diff(result) > 0).all()
 
 
-def test_every_subset_of_the_available_is_equally_likely() -> None:
+def test_select_makes_every_subset_equally_likely() -> None:
     cohort = (0, 2, 3, 5, 6)
     process = Schedule(cohorts=(cohort,), select=Select(size=2)).process(World(1, 8))
     subsets = dict.fromkeys(combinations(cohort, 2), 0)
@@ -201,29 +205,35 @@ def test_every_subset_of_the_available_is_equally_likely() -> None:
     assert chi_square < 27.9  # the 0.999 quantile with 9 degrees of freedom
 
 
-def test_selected_clients_nest_and_depend_on_the_available_alone() -> None:
+def test_larger_selection_contains_smaller_selection() -> None:
     small, large = (Bernoulli(probabilities=0.5, select=Select(size=n)).process(World(1, 60)) for n in (5, 9))
     for round in range(1, 50):
         assert set(small.cohort(round).tolist()) <= set(large.cohort(round).tolist())
 
 
-@pytest.mark.slow
-def test_select_knows_the_probabilities_where_no_chance_decides_who_else_is_there() -> None:
+def test_select_reports_probabilities_if_availability_is_deterministic() -> None:
     world = World(1, 250)
     in_turn = Cyclic(probabilities=0.2, period=20, phase="turns", select=Select(size=10)).process(world)
     np.testing.assert_allclose(in_turn.probabilities, 10 / 250, rtol=1e-12)
     np.testing.assert_allclose(Full(select=Select(size=10)).process(world).probabilities, 0.04)
     np.testing.assert_allclose(Uniform(size=50, select=Select(size=10)).process(world).probabilities, 0.04)
     uneven = Cyclic(probabilities=0.3, period=7, select=Select(size=20)).process(World(1, 100))
-    came = np.mean([matrix(uneven, 7 * k)[-7:].mean(axis=0) for k in range(1, 120)], axis=0)
+    observed = matrix(uneven, 7 * 119).mean(axis=0)
     assert uneven.probabilities is not None
-    assert np.abs(came - uneven.probabilities).max() < 5 * np.sqrt(0.25 / (7 * 119))
-    assert uneven.probabilities.sum() == pytest.approx(came.sum())
+    assert np.abs(observed - uneven.probabilities).max() < 5 * np.sqrt(0.25 / (7 * 119))
+    assert uneven.probabilities.sum() == pytest.approx(observed.sum())
     assert Bernoulli(probabilities=0.3, select=Select(size=10)).process(world).probabilities is None
 
 
-@pytest.mark.parametrize(("n", "rounds", "size"), [(60, 6, 5), (10, 6, 5), (10, 4, 3), (30, 6, 5), (7, 1, 3)])
-def test_separation_keeps_visits_apart_and_has_its_frequencies(n: int, rounds: int, size: int) -> None:
+@pytest.mark.parametrize(
+    ("n", "rounds", "size"),
+    [
+        (60, 6, 5),
+        (10, 6, 5),
+        *(pytest.param(*case, marks=pytest.mark.full) for case in ((10, 4, 3), (30, 6, 5), (7, 1, 3))),
+    ],
+)
+def test_separation_enforces_minimum_gap_and_reports_rates(n: int, rounds: int, size: int) -> None:
     process = Separation(rounds=rounds, size=size).process(World(2, n))
     present = matrix(process, 6000)
     for client in range(n):
@@ -231,24 +241,24 @@ def test_separation_keeps_visits_apart_and_has_its_frequencies(n: int, rounds: i
         assert np.diff(visits).min() >= rounds
     assert present.sum(axis=1).max() <= size
     assert process.probabilities is not None
-    came = present.mean(axis=0)
-    assert came.mean() == pytest.approx(process.probabilities[0], rel=1e-3)
-    # visits keep apart, so counts vary less than those of coins
-    assert np.abs(came - process.probabilities).max() <= 5 * np.sqrt(0.25 * process.probabilities[0] * 4 / 6000)
+    observed = present.mean(axis=0)
+    assert observed.mean() == pytest.approx(process.probabilities[0], rel=1e-3)
+    # The minimum gap makes the counts vary less than independent Bernoulli draws would.
+    assert np.abs(observed - process.probabilities).max() <= 5 * np.sqrt(0.25 * process.probabilities[0] * 4 / 6000)
 
 
 @pytest.mark.slow
-def test_separation_within_a_process_estimates_its_frequencies() -> None:
+def test_separation_estimates_rates_for_random_availability() -> None:
     config = Separation(rounds=4, size=5, of=Bernoulli(probabilities=(0.1,) * 10 + (0.6,) * 20))
     process = config.process(World(2, 30))
-    came = matrix(process, 12_000).mean(axis=0)
+    observed = matrix(process, 12_000).mean(axis=0)
     assert process.probabilities is not None
-    assert np.abs(came - process.probabilities).max() < 0.025
-    assert came[:10].mean() < came[10:].mean()
+    assert np.abs(observed - process.probabilities).max() < 0.025
+    assert observed[:10].mean() < observed[10:].mean()
     assert process.cohort(3).tolist() == config.process(World(2, 30)).cohort(3).tolist()
 
 
-def test_modified_clients_toss_no_stationary_coins_and_are_drawn_again_as_they_are() -> None:
+def test_resampling_preserves_modulation_and_selection() -> None:
     world = World(1, 200)
     config = Markov(probabilities=0.5, modulate=Staircase(period=4, low=0.1), select=Select(size=30))
     assert not is_independent_bernoulli(config)
@@ -260,28 +270,30 @@ def test_modified_clients_toss_no_stationary_coins_and_are_drawn_again_as_they_a
     assert np.mean([len(drawn(3, k)) for k in range(200)]) == pytest.approx(10, abs=1)
 
 
-LUCK = Bernoulli(probabilities=Beta(a=0.3, b=0.3))
+RANDOM_RATES = Bernoulli(probabilities=Beta(a=0.3, b=0.3))
 
 
 @pytest.mark.parametrize(
     "config",
     [
-        LUCK,
-        AllOf(processes=(LUCK, Full())),
-        Separation(rounds=1, size=12, of=LUCK),
-        Groups(groups=(Group(process=Separation(rounds=1, size=12, of=AllOf(processes=(LUCK, LUCK)))),)),
+        RANDOM_RATES,
+        AllOf(processes=(RANDOM_RATES, Full())),
+        Separation(rounds=1, size=12, of=RANDOM_RATES),
+        Groups(
+            groups=(Group(process=Separation(rounds=1, size=12, of=AllOf(processes=(RANDOM_RATES, RANDOM_RATES)))),)
+        ),
     ],
     ids=lambda config: config.kind,
 )
-def test_a_probe_draws_others_who_come_as_often(config: Participation) -> None:
+def test_resampled_cohorts_keep_participation_probabilities(config: Participation) -> None:
     world, draws = World(1, 12), 300
     drawn, known = make_cohort_sampler(config, world), config.process(world).probabilities
-    came = np.bincount(np.concatenate([drawn(2, k) for k in range(draws)]), minlength=12) / draws
+    observed = np.bincount(np.concatenate([drawn(2, k) for k in range(draws)]), minlength=12) / draws
     assert known is not None
-    assert np.abs(came - known).max() < 0.15  # five standard errors of the draws
+    assert np.abs(observed - known).max() < 0.15  # five standard errors of the draws
 
 
-def test_a_probe_leaves_a_separation_the_chains_on_which_its_rounds_depend() -> None:
+def test_resampling_keeps_markov_chains_inside_separation() -> None:
     chain = Markov(probabilities=(0.3,) * 12)
     groups = Groups(groups=(Group(process=AllOf(processes=(chain, Full()))),))
     config = Separation(rounds=5, size=4, of=groups)
@@ -289,20 +301,20 @@ def test_a_probe_leaves_a_separation_the_chains_on_which_its_rounds_depend() -> 
     assert fix_one_time_draws(groups, World(1, 12)) != groups
 
 
-def test_a_probe_has_others_come_in_turns() -> None:
+def test_resampling_redraws_phase_of_cyclic_turns() -> None:
     drawn = make_cohort_sampler(Cyclic(probabilities=0.25, period=20, phase="turns"), World(1, 12))
     assert {tuple(drawn(5, k)) for k in range(40)} == {(0, 1, 2), (3, 4, 5)}
 
 
-def test_a_probe_has_others_walk_on_the_same_graph() -> None:
+def test_resampling_keeps_random_walk_graph() -> None:
     walk, world = Walk(topology=Regular(degree=3)), World(1, 12)
     again = fix_one_time_draws(walk, world)
     assert isinstance(again, Walk)
-    found, graph = again.topology.graph(World(2, 12), 0), walk.topology.graph(world, 0)
-    assert (found.receivers.tolist(), found.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())
+    result, graph = again.topology.graph(World(2, 12), 0), walk.topology.graph(world, 0)
+    assert (result.receivers.tolist(), result.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())
 
 
-WORLD = {
+SCENARIO = {
     "name": "m",
     "rounds": 3,
     "data": {"dataset": "digits", "clients": 10},
@@ -313,7 +325,7 @@ WORLD = {
 
 
 @pytest.mark.parametrize(
-    ("participation", "told"),
+    ("participation", "expected_text"),
     [
         ({"kind": "full", "select": {"size": 11}}, "participation.select.size: must not exceed the number of clients"),
         ({"kind": "full", "select": {"size": 0}}, "participation.select.size"),
@@ -325,7 +337,7 @@ WORLD = {
         ({"kind": "full", "modulate": {"kind": "staircase", "low": 0}}, "participation.modulate.low"),
         (
             {"kind": "schedule", "cohorts": [[1]], "modulate": {"kind": "interleaved"}},
-            "participation.modulate.kind: interleaved compares",
+            "participation.modulate.kind: interleaved ",
         ),
         (
             {"kind": "bernoulli", "probabilities": 0.05, "modulate": {"kind": "interleaved"}},
@@ -349,15 +361,17 @@ WORLD = {
         ({"kind": "all_of", "processes": [{"kind": "full", "select": {"size": 11}}]}, "processes.0.select.size"),
     ],
 )
-def test_wrong_modifiers_are_reported_at_their_key(participation: dict[str, object], told: str, tmp_path: Path) -> None:
-    (tmp_path / "m.yaml").write_text(json.dumps(WORLD | {"participation": participation}))
-    with pytest.raises(ScenarioError, match=told):
+def test_invalid_modifiers_are_reported_with_key(
+    participation: dict[str, object], expected_text: str, tmp_path: Path
+) -> None:
+    (tmp_path / "m.yaml").write_text(json.dumps(SCENARIO | {"participation": participation}))
+    with pytest.raises(ScenarioError, match=expected_text):
         load(str(tmp_path / "m.yaml"))
 
 
-def test_a_scenario_without_modifiers_keeps_its_hash_and_one_with_them_has_another() -> None:
-    plain = from_dict(WORLD | {"participation": {"kind": "bernoulli", "probabilities": 0.5}})
+def test_modifiers_change_scenario_hash_only_if_set() -> None:
+    plain = from_dict(SCENARIO | {"participation": {"kind": "bernoulli", "probabilities": 0.5}})
     none = {"kind": "bernoulli", "probabilities": 0.5, "select": None, "modulate": None}
-    assert scenario_hash(from_dict(WORLD | {"participation": none})) == scenario_hash(plain)
+    assert scenario_hash(from_dict(SCENARIO | {"participation": none})) == scenario_hash(plain)
     some = {"kind": "bernoulli", "probabilities": 0.5, "select": {"size": 2}}
-    assert scenario_hash(from_dict(WORLD | {"participation": some})) != scenario_hash(plain)
+    assert scenario_hash(from_dict(SCENARIO | {"participation": some})) != scenario_hash(plain)

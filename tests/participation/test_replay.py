@@ -29,7 +29,7 @@ PROCESSES: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("process", PROCESSES, ids=lambda process: process["kind"])
-def test_a_schedule_written_and_replayed_gives_the_same_parameters(tmp_path: Path, process: dict[str, Any]) -> None:
+def test_replayed_schedule_gives_identical_parameters(tmp_path: Path, process: dict[str, Any]) -> None:
     direct = fedsim.run(SCENARIO | {"participation": process}, out=tmp_path / "direct")
     scenario = from_dict(SCENARIO | {"participation": process})
     saved = write_schedule(tmp_path / "s.npz", scenario.participation.process(World(5, 9)), 12)
@@ -39,7 +39,7 @@ def test_a_schedule_written_and_replayed_gives_the_same_parameters(tmp_path: Pat
     assert direct.summary["params_sha256"] == replayed.summary["params_sha256"]
 
 
-def test_a_matrix_typed_by_hand_gives_the_parameters_computed_by_hand(tmp_path: Path) -> None:
+def test_listed_schedule_matches_hand_calculation(tmp_path: Path) -> None:
     cohorts = {"kind": "schedule", "cohorts": [[0, 1], [0, 2], []]}
     toy = SCENARIO | {
         "rounds": 3,
@@ -66,7 +66,7 @@ def test_strategies_of_one_comparison_have_the_same_schedule_hash(tmp_path: Path
     assert hashes == {schedule_hash(scenario.participation.process(World(5, 9)), 12)}
 
 
-def test_a_deadline_leaves_the_schedule_as_it_is_and_takes_out_the_late(tmp_path: Path) -> None:
+def test_deadline_drops_late_clients_without_changing_schedule_hash(tmp_path: Path) -> None:
     devices = {"steps_per_s": [1.0] * 3 + [10.0] * 6, "deadline_s": 1.0}
     plain = SCENARIO | {"participation": PROCESSES[0], "client": {"local_steps": 5, "lr": 0.1}}
     run = fedsim.run(plain | {"devices": devices}, out=tmp_path / "late")

@@ -26,11 +26,11 @@ def parts(**changes: Any) -> dict[str, Any]:
     return {"matrix": PACKED, "rounds": 8, "clients": 21, "hash": HASH} | changes
 
 
-def test_the_hash_is_that_of_the_packed_rows() -> None:
+def test_schedule_hash_is_sha256_of_packed_cohorts() -> None:
     assert schedule_hash(PROCESS, 8) == HASH
 
 
-def test_the_hash_goes_on_from_any_round() -> None:
+def test_running_hash_continues_from_any_round() -> None:
     running = hash_so_far(PROCESS, 3)
     assert running.hexdigest() == schedule_hash(PROCESS, 3)
     for round in range(4, 9):
@@ -38,7 +38,7 @@ def test_the_hash_goes_on_from_any_round() -> None:
     assert running.hexdigest() == HASH
 
 
-def test_the_hash_of_no_round_is_that_of_nothing() -> None:
+def test_empty_schedule_has_hash_of_empty_input() -> None:
     assert ScheduleHash(5).hexdigest() == sha256(b"").hexdigest()
 
 
@@ -51,13 +51,13 @@ def test_a_schedule_file_holds_matrix_rounds_clients_and_hash(tmp_path: Path) ->
         assert (int(saved["rounds"]), int(saved["clients"]), str(saved["hash"])) == (8, 21, HASH)
 
 
-def test_the_same_schedule_is_the_same_file(tmp_path: Path) -> None:
+def test_equal_schedules_give_identical_files(tmp_path: Path) -> None:
     for name in ("a.npz", "b.npz"):
         write_schedule(tmp_path / name, PROCESS, 8)
     assert (tmp_path / "a.npz").read_bytes() == (tmp_path / "b.npz").read_bytes()
 
 
-def test_a_schedule_written_and_read_back_is_replayed_and_cycled(tmp_path: Path) -> None:
+def test_saved_schedule_is_replayed_and_repeats(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     replayed = Schedule(file="s.npz").process(World(99, 21, folder=str(tmp_path)))
     for round in range(1, 25):
@@ -67,7 +67,7 @@ def test_a_schedule_written_and_read_back_is_replayed_and_cycled(tmp_path: Path)
 
 
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
-def test_a_matrix_saved_by_numpy_is_a_schedule(tmp_path: Path, save: Any) -> None:
+def test_schedule_saved_by_numpy_is_accepted(tmp_path: Path, save: Any) -> None:
     save(tmp_path / "s.npz", **parts())
     replayed = Schedule(file="s.npz").process(World(1, 21, folder=str(tmp_path)))
     assert [replayed.cohort(r).tolist() for r in range(1, 9)] == [PROCESS.cohort(r).tolist() for r in range(1, 9)]
@@ -84,12 +84,12 @@ def test_writing_takes_no_more_memory_for_more_rounds(tmp_path: Path) -> None:
     assert peaks[1] < peaks[0] + 100_000
 
 
-def test_replaying_reads_one_row_at_a_time(tmp_path: Path) -> None:
+def test_schedule_file_is_memory_mapped(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     assert isinstance(read_schedule(tmp_path / "s.npz").matrix, np.memmap)
 
 
-class Broken:
+class FailingProcess:
     """A process that fails in round 3."""
 
     num_clients = 21
@@ -101,21 +101,21 @@ class Broken:
         return np.arange(2)
 
 
-def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:
+def test_failed_write_keeps_old_file_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     with pytest.raises(RuntimeError, match="no round 3"):
-        write_schedule(tmp_path / "s.npz", Broken(), 8)
+        write_schedule(tmp_path / "s.npz", FailingProcess(), 8)
     assert [path.name for path in tmp_path.iterdir()] == ["s.npz"]
     assert read_schedule(tmp_path / "s.npz").hash == HASH
 
 
-def test_a_place_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_unwritable_path_raises_disk_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(DiskError, match=r"file/s\.npz: cannot be written"):
         write_schedule(tmp_path / "file" / "s.npz", PROCESS, 8)
 
 
-def test_a_file_cut_off_anywhere_is_rejected_by_name(tmp_path: Path) -> None:
+def test_truncated_file_is_rejected(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     content = (tmp_path / "s.npz").read_bytes()
     for length in range(0, len(content), 37):
@@ -124,7 +124,7 @@ def test_a_file_cut_off_anywhere_is_rejected_by_name(tmp_path: Path) -> None:
             Schedule(file="s.npz").process(World(1, 21, folder=str(tmp_path)))
 
 
-def test_a_flipped_bit_in_the_rows_is_rejected_by_name(tmp_path: Path) -> None:
+def test_flipped_bit_in_matrix_is_rejected(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     content = bytearray((tmp_path / "s.npz").read_bytes())
     place = bytes(content).index(PACKED.tobytes())
@@ -136,7 +136,7 @@ def test_a_flipped_bit_in_the_rows_is_rejected_by_name(tmp_path: Path) -> None:
             read_schedule(tmp_path / "s.npz")
 
 
-def test_no_flipped_byte_anywhere_is_read_as_another_schedule(tmp_path: Path) -> None:
+def test_corrupted_byte_never_yields_a_different_schedule(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     content = bytearray((tmp_path / "s.npz").read_bytes())
     for place in range(0, len(content), 5):
@@ -148,7 +148,7 @@ def test_no_flipped_byte_anywhere_is_read_as_another_schedule(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected_text"),
     [
         ({"matrix": PACKED[:7]}, "matrix has shape (7, 3) of uint8, expected 8 x 3 of uint8"),
         ({"matrix": MATRIX}, "matrix has shape (8, 21) of bool"),
@@ -166,12 +166,12 @@ def test_no_flipped_byte_anywhere_is_read_as_another_schedule(tmp_path: Path) ->
         ),
     ],
 )
-def test_a_file_that_contradicts_itself_is_rejected_by_name(tmp_path: Path, changes: dict[str, Any], said: str) -> None:
+def test_inconsistent_file_is_rejected(tmp_path: Path, changes: dict[str, Any], expected_text: str) -> None:
     np.savez(tmp_path / "s.npz", **parts(**changes))
     with pytest.raises(ScenarioError) as error:
         read_schedule(tmp_path / "s.npz")
     assert str(tmp_path / "s.npz") in str(error.value)
-    assert said in str(error.value)
+    assert expected_text in str(error.value)
 
 
 def test_a_file_that_lacks_an_array_is_rejected(tmp_path: Path) -> None:
@@ -180,13 +180,13 @@ def test_a_file_that_lacks_an_array_is_rejected(tmp_path: Path) -> None:
         read_schedule(tmp_path / "s.npz")
 
 
-def test_a_file_with_pickled_objects_is_rejected_unread(tmp_path: Path) -> None:
+def test_file_with_pickled_objects_is_rejected(tmp_path: Path) -> None:
     np.savez(tmp_path / "s.npz", **parts(hash=np.array([{"a": 1}], dtype=object)))
     with pytest.raises(ScenarioError, match=r"s\.npz: "):
         read_schedule(tmp_path / "s.npz")
 
 
-def test_a_zip_of_something_else_is_rejected(tmp_path: Path) -> None:
+def test_zip_without_arrays_is_rejected(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "s.npz", "w") as archive:
         for name in parts():
             archive.writestr(f"{name}.npy", "hello")
@@ -194,19 +194,21 @@ def test_a_zip_of_something_else_is_rejected(tmp_path: Path) -> None:
         read_schedule(tmp_path / "s.npz")
 
 
-@pytest.mark.parametrize(("name", "said"), [("missing.npz", "cannot be read: No such file"), (".", "is a folder")])
-def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, name: str, said: str) -> None:
-    with pytest.raises(ScenarioError, match=said):
+@pytest.mark.parametrize(
+    ("name", "expected_text"), [("missing.npz", "cannot be read: No such file"), (".", "is a folder")]
+)
+def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, name: str, expected_text: str) -> None:
+    with pytest.raises(ScenarioError, match=expected_text):
         Schedule(file=name).process(World(1, 21, folder=str(tmp_path)))
 
 
-def test_a_schedule_of_another_population_is_rejected(tmp_path: Path) -> None:
+def test_schedule_for_different_client_count_is_rejected(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     problems = list(Schedule(file="s.npz").problems_in(World(1, 22, folder=str(tmp_path))))
     assert problems == [("file", f"{tmp_path / 's.npz'}: was written for 21 clients, but the scenario has 22")]
 
 
 @pytest.mark.parametrize("config", [Schedule(), Schedule(cohorts=((0,),), file="s.npz")])
-def test_a_schedule_is_typed_or_saved_not_both(config: Schedule) -> None:
+def test_schedule_requires_exactly_one_of_cohorts_and_file(config: Schedule) -> None:
     with pytest.raises(ScenarioError, match=r"cohorts.*file"):
         config.process(World(1, 21))

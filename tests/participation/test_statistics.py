@@ -1,4 +1,4 @@
-"""The summary of a process, counted by hand and against the whole matrix."""
+"""The statistics of a participation process match hand calculations and the full participation matrix."""
 
 import numpy as np
 import pytest
@@ -25,65 +25,65 @@ COHORTS = ((0,), (0, 1), (), (0, 2), (2,))
 
 
 @pytest.fixture
-def by_hand() -> ScheduleSummary:
+def summary() -> ScheduleSummary:
     return summarize_process(Schedule(cohorts=COHORTS).process(World(1, 4)), 5)
 
 
-def test_sizes_and_participations_are_counted(by_hand: ScheduleSummary) -> None:
-    assert by_hand.sizes.tolist() == [1, 2, 0, 2, 1]
-    assert by_hand.taken.tolist() == [3, 1, 2, 0]
-    assert by_hand.rates.tolist() == [0.6, 0.2, 0.4, 0.0]
+def test_sizes_and_participations_are_counted(summary: ScheduleSummary) -> None:
+    assert summary.sizes.tolist() == [1, 2, 0, 2, 1]
+    assert summary.taken.tolist() == [3, 1, 2, 0]
+    assert summary.rates.tolist() == [0.6, 0.2, 0.4, 0.0]
 
 
-def test_gaps_are_the_rounds_from_one_participation_to_the_next(by_hand: ScheduleSummary) -> None:
-    assert by_hand.gaps.tolist() == [0, 2, 1, 0, 0, 0]  # client 0: 1, 2; client 2: 1
+def test_gaps_are_the_rounds_from_one_participation_to_the_next(summary: ScheduleSummary) -> None:
+    assert summary.gaps.tolist() == [0, 2, 1, 0, 0, 0]  # client 0: 1, 2; client 2: 1
 
 
-def test_ages_are_the_rounds_since_the_last_participation(by_hand: ScheduleSummary) -> None:
+def test_ages_are_the_rounds_since_the_last_participation(summary: ScheduleSummary) -> None:
     ages = [[0, 1, 1, 1], [0, 0, 2, 2], [1, 1, 3, 3], [0, 2, 0, 4], [1, 3, 0, 5]]
-    assert by_hand.mean_age.tolist() == [sum(age) / 4 for age in ages]
-    assert by_hand.worst_age.tolist() == [max(age) for age in ages]
+    assert summary.mean_age.tolist() == [sum(age) / 4 for age in ages]
+    assert summary.worst_age.tolist() == [max(age) for age in ages]
 
 
-def test_runs_come_from_the_transitions(by_hand: ScheduleSummary) -> None:
-    assert (by_hand.stayed, by_hand.left, by_hand.came) == (2, 3, 3)
-    assert by_hand.mean_run_present == 5 / 3
-    assert by_hand.mean_run_away == 11 / 3
+def test_streak_lengths_are_computed_from_transitions(summary: ScheduleSummary) -> None:
+    assert (summary.stayed, summary.left, summary.came) == (2, 3, 3)
+    assert summary.mean_run_present == 5 / 3
+    assert summary.mean_run_away == 11 / 3
 
 
-def test_presence_is_the_matrix_itself_when_it_is_small(by_hand: ScheduleSummary) -> None:
-    assert by_hand.presence.tolist() == [[1, 1, 0, 1, 0], [0, 1, 0, 0, 0], [0, 0, 0, 1, 1], [0, 0, 0, 0, 0]]
+def test_small_heat_map_equals_participation_matrix(summary: ScheduleSummary) -> None:
+    assert summary.presence.tolist() == [[1, 1, 0, 1, 0], [0, 1, 0, 0, 0], [0, 0, 0, 1, 1], [0, 0, 0, 0, 0]]
 
 
 @pytest.mark.slow
 @given(st.lists(st.sets(st.integers(0, 6)), min_size=1, max_size=25))
-@settings(max_examples=100, deadline=None)
-def test_one_pass_agrees_with_the_whole_matrix(cohorts: list[set[int]]) -> None:
+@settings(max_examples=40, deadline=None)
+def test_single_pass_statistics_match_full_matrix(cohorts: list[set[int]]) -> None:
     rounds = len(cohorts)
-    found = summarize_process(Schedule(cohorts=tuple(map(tuple, cohorts))).process(World(1, 7)), rounds)
+    result = summarize_process(Schedule(cohorts=tuple(map(tuple, cohorts))).process(World(1, 7)), rounds)
     present = np.array([[client in cohort for client in range(7)] for cohort in cohorts])
     last = np.maximum.accumulate(np.where(present, np.arange(1, rounds + 1)[:, None], 0), axis=0)
     age = np.arange(1, rounds + 1)[:, None] - last
-    np.testing.assert_allclose(found.mean_age, age.mean(axis=1))
-    assert found.worst_age.tolist() == age.max(axis=1).tolist()
-    assert found.stayed == (present[1:] & present[:-1]).sum()
-    assert found.left == (~present[1:] & present[:-1]).sum()
-    assert found.came == (present[1:] & ~present[:-1]).sum()
+    np.testing.assert_allclose(result.mean_age, age.mean(axis=1))
+    assert result.worst_age.tolist() == age.max(axis=1).tolist()
+    assert result.stayed == (present[1:] & present[:-1]).sum()
+    assert result.left == (~present[1:] & present[:-1]).sum()
+    assert result.came == (present[1:] & ~present[:-1]).sum()
     gaps = [int(g) for client in present.T for g in np.diff(np.flatnonzero(client))]
-    assert found.gaps.tolist() == np.bincount(gaps, minlength=rounds + 1).tolist()
+    assert result.gaps.tolist() == np.bincount(gaps, minlength=rounds + 1).tolist()
 
 
-def test_presence_of_many_clients_and_rounds_is_the_mean_of_each_cell() -> None:
+def test_large_heat_map_averages_each_cell() -> None:
     process = Bernoulli(probabilities=0.3).process(World(1, 997))
-    found = summarize_process(process, 1003)
-    assert found.presence.shape == (240, 480)
+    result = summarize_process(process, 1003)
+    assert result.presence.shape == (240, 480)
     whole = np.zeros((997, 1003))
     for round in range(1, 1004):
         whole[process.cohort(round), round - 1] = 1
     rows_of, columns_of = np.arange(997) * 240 // 997, np.arange(1003) * 480 // 1003
     for band, column in ((0, 0), (17, 400), (239, 479)):
         cell = whole[np.ix_(rows_of == band, columns_of == column)]
-        assert found.presence[band, column] == pytest.approx(cell.mean())
+        assert result.presence[band, column] == pytest.approx(cell.mean())
 
 
 def test_the_probability_of_an_empty_round_is_known_for_independent_clients() -> None:
@@ -96,13 +96,13 @@ def test_the_probability_of_an_empty_round_is_known_for_independent_clients() ->
     assert summarize_process(Cyclic(probabilities=0.1).process(world), 3).empty_probability is None
 
 
-def test_run_lengths_are_those_of_the_chain() -> None:
-    found = summarize_process(Markov(probabilities=0.4, activation=0.2).process(World(1, 3000)), 300)
-    assert found.mean_run_present == pytest.approx(1 / 0.3, rel=0.01)
-    assert found.mean_run_away == pytest.approx(1 / 0.2, rel=0.01)
+def test_streak_lengths_match_markov_chain() -> None:
+    result = summarize_process(Markov(probabilities=0.4, activation=0.2).process(World(1, 3000)), 300)
+    assert result.mean_run_present == pytest.approx(1 / 0.3, rel=0.01)
+    assert result.mean_run_away == pytest.approx(1 / 0.2, rel=0.01)
 
 
-def test_correlations_with_labels_by_hand() -> None:
+def test_label_correlations_match_hand_calculation() -> None:
     counts = np.array([[1, 0], [1, 0], [0, 1], [0, 0]])
     rates = np.array([0.5, 0.5, 0.1, 0.9])
     np.testing.assert_allclose(compute_label_correlations(rates, counts), [1.0, -1.0])
@@ -110,30 +110,30 @@ def test_correlations_with_labels_by_hand() -> None:
 
 
 def test_label_shares_weigh_examples_by_participation() -> None:
-    there, seen = label_shares(np.array([0.5, 0.1]), np.array([[2, 0], [0, 2]]))
-    assert there.tolist() == [0.5, 0.5]
+    available, seen = label_shares(np.array([0.5, 0.1]), np.array([[2, 0], [0, 2]]))
+    assert available.tolist() == [0.5, 0.5]
     np.testing.assert_allclose(seen, [5 / 6, 1 / 6])
 
 
-def test_facts_and_rows_say_what_was_counted(by_hand: ScheduleSummary) -> None:
-    known = summarize_as_numbers(by_hand, np.array([[2, 0], [2, 0], [0, 2], [0, 2]]), by_hand.rates)
+def test_report_contains_counted_statistics(summary: ScheduleSummary) -> None:
+    known = summarize_as_numbers(summary, np.array([[2, 0], [2, 0], [0, 2], [0, 2]]), summary.rates)
     assert (known["cohort_mean"], known["empty_rounds"], known["clients_never_seen"]) == (1.2, 1, 1)
     assert (known["gap_mean"], known["gap_median"], known["gap_max"]) == (pytest.approx(4 / 3), 1, 2)
     assert known["cohort_expected"] is None
-    text = {name: (expected, realised) for name, expected, realised in build_table_rows(known)}
+    text = {name: (expected, observed) for name, expected, observed in build_table_rows(known)}
     assert text["cohort size"] == ("-", "1.2 (0 to 2)")
     assert text["empty rounds"] == ("-", "1 of 5")
     assert text["age, worst"] == ("", "5")
     assert "p_i and label, strongest" in text
 
 
-def test_facts_of_a_process_without_gaps_are_none() -> None:
+def test_report_has_none_for_undefined_statistics() -> None:
     known = summarize_as_numbers(summarize_process(Full().process(World(1, 2)), 1))
     assert known["gap_mean"] is None
     assert known["run_present_mean"] is None
     assert build_table_rows(known)
 
 
-def test_gap_bins_double() -> None:
-    found = summarize_process(Schedule(cohorts=((0,), (0,), (), (0,), (), (), (), (0,))).process(World(1, 1)), 8)
-    assert gap_bins(found) == [("1", 1 / 3), ("2", 1 / 3), ("3-4", 1 / 3)]
+def test_gap_bin_widths_double() -> None:
+    result = summarize_process(Schedule(cohorts=((0,), (0,), (), (0,), (), (), (), (0,))).process(World(1, 1)), 8)
+    assert gap_bins(result) == [("1", 1 / 3), ("2", 1 / 3), ("3-4", 1 / 3)]

@@ -1,4 +1,4 @@
-"""Traces: half-open windows, the clock of the rounds, and every way in which a file can be wrong."""
+"""Availability traces: half-open windows, round start times and invalid files."""
 
 from pathlib import Path
 
@@ -22,22 +22,22 @@ def cohorts(world: World, rounds: int, round_s: float = 10, **options: float | b
     return [process.cohort(r).tolist() for r in range(1, rounds + 1)]
 
 
-def test_a_client_is_there_when_the_start_of_the_round_lies_in_a_window(tmp_path: Path) -> None:
+def test_client_is_available_if_round_starts_in_its_window(tmp_path: Path) -> None:
     world = write(tmp_path, "0,0,25\n2,10,11\n2,30,40\n")
     assert cohorts(world, 4) == [[0], [0, 2], [0], [2]]
 
 
-def test_windows_hold_their_start_and_not_their_end(tmp_path: Path) -> None:
+def test_windows_include_start_and_exclude_end(tmp_path: Path) -> None:
     world = write(tmp_path, "1,10,20\n3,0,40\n")
     assert cohorts(world, 3) == [[3], [1, 3], [3]]
 
 
-def test_windows_that_touch_are_one(tmp_path: Path) -> None:
+def test_adjacent_windows_are_merged(tmp_path: Path) -> None:
     world = write(tmp_path, "1,0,10\n1,10,20\n1,20,30\n3,0,40\n")
     assert cohorts(world, 4) == [[1, 3], [1, 3], [1, 3], [3]]
 
 
-def test_windows_that_overlap_or_lie_inside_each_other_are_one(tmp_path: Path) -> None:
+def test_overlapping_windows_are_merged(tmp_path: Path) -> None:
     world = write(tmp_path, "1,0,35\n1,5,8\n1,6,12\n3,0,40\n")
     assert cohorts(world, 4) == [[1, 3], [1, 3], [1, 3], [1, 3]]
 
@@ -57,7 +57,7 @@ def test_the_length_of_a_cycle_can_be_given(tmp_path: Path) -> None:
     assert cohorts(world, 5, length_s=30) == [[0], [1], [], [0], [1]]
 
 
-def test_without_cycle_nobody_comes_after_the_end(tmp_path: Path) -> None:
+def test_without_cycle_no_client_is_available_after_trace_ends(tmp_path: Path) -> None:
     world = write(tmp_path, "0,0,10\n1,10,20\n")
     assert cohorts(world, 4, cycle=False) == [[0], [1], [], []]
 
@@ -67,17 +67,17 @@ def test_the_first_round_may_start_later_in_the_trace(tmp_path: Path) -> None:
     assert cohorts(world, 2, offset_s=10) == [[1], [0]]
 
 
-def test_a_trace_in_unix_time_starts_again_where_it_begins(tmp_path: Path) -> None:
+def test_trace_in_unix_time_restarts_at_its_own_beginning(tmp_path: Path) -> None:
     world = write(tmp_path, "0,1700000010,1700000020\n1,1700000020,1700000030\n")
     assert cohorts(world, 6, offset_s=1.7e9) == [[], [0], [1], [], [0], [1]]
     assert cohorts(world, 3, offset_s=1.7e9 + 20) == [[1], [0], [1]]
 
 
-def test_a_trace_does_not_say_probabilities(tmp_path: Path) -> None:
+def test_trace_has_no_known_probabilities(tmp_path: Path) -> None:
     assert Trace(file="trace.csv", round_s=1).process(write(tmp_path, "0,0,10\n")).probabilities is None
 
 
-def test_bisection_agrees_with_looking_at_every_window(tmp_path: Path) -> None:
+def test_binary_search_matches_linear_scan(tmp_path: Path) -> None:
     rng = np.random.default_rng(5)
     starts = rng.uniform(0, 900, 300).round(2)
     lengths = rng.uniform(0.5, 40, 300).round(2)
@@ -86,12 +86,12 @@ def test_bisection_agrees_with_looking_at_every_window(tmp_path: Path) -> None:
     process = Trace(file="trace.csv", round_s=7.3, cycle=False).process(write(tmp_path, rows))
     for round in range(1, 140):
         now = (round - 1) * 7.3
-        there = sorted({int(c) for c, s, n in zip(owners, starts, lengths, strict=True) if s <= now < s + n})
-        assert process.cohort(round).tolist() == there
+        available = sorted({int(c) for c, s, n in zip(owners, starts, lengths, strict=True) if s <= now < s + n})
+        assert process.cohort(round).tolist() == available
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "expected_text"),
     [
         ("0,0,10\n4,0,10\n", "trace.csv:3:1: client: 4 does not exist (clients are numbered 0 to 3)"),
         ("-1,0,10\n", "trace.csv:2:1: client: -1 does not exist"),
@@ -109,11 +109,11 @@ def test_bisection_agrees_with_looking_at_every_window(tmp_path: Path) -> None:
         ("", "trace.csv:1:1: has no rows below its header"),
     ],
 )
-def test_a_wrong_line_is_named(tmp_path: Path, rows: str, said: str) -> None:
+def test_invalid_row_is_reported_with_line(tmp_path: Path, rows: str, expected_text: str) -> None:
     world = write(tmp_path, rows)
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
-    assert said in str(error.value)
+    assert expected_text in str(error.value)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_a_wrong_line_is_named(tmp_path: Path, rows: str, said: str) -> None:
     ],
     ids=["semicolons", "tabs", "capitals", "R", "quoted", "pandas", "a separator at the end"],
 )
-def test_tables_are_read_as_other_programs_write_them(tmp_path: Path, content: str) -> None:
+def test_tables_from_other_programs_are_read(tmp_path: Path, content: str) -> None:
     (tmp_path / "trace.csv").write_text(content)
     table = read_table(tmp_path / "trace.csv", ("client", "start_s", "end_s"))
     table.raise_problems([])
@@ -140,14 +140,14 @@ def test_tables_are_read_as_other_programs_write_them(tmp_path: Path, content: s
     }
 
 
-def test_every_wrong_line_is_named_at_once(tmp_path: Path) -> None:
+def test_all_invalid_rows_are_reported_together(tmp_path: Path) -> None:
     world = write(tmp_path, "9,0,1\n0,5,1\n1,-1,3\n")
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
     assert [problem.line for problem in error.value.problems] == [2, 3, 4]
 
 
-def test_a_file_full_of_errors_names_the_first_and_counts_the_rest(tmp_path: Path) -> None:
+def test_long_error_list_is_truncated(tmp_path: Path) -> None:
     world = write(tmp_path, "9,0,1\n" * 500)
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
@@ -162,7 +162,7 @@ def test_a_window_beyond_the_given_length_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "expected_text"),
     [
         (b"", "trace.csv:1:1: is empty; it needs the columns client, start_s, end_s"),
         (b"\n \n", "trace.csv:1:1: is empty"),
@@ -171,11 +171,11 @@ def test_a_window_beyond_the_given_length_is_rejected(tmp_path: Path) -> None:
         (b"\x89PNG\x00\x01", "is not a text file"),
     ],
 )
-def test_a_file_that_is_no_trace_is_rejected(tmp_path: Path, content: bytes, said: str) -> None:
+def test_file_that_is_not_a_trace_is_rejected(tmp_path: Path, content: bytes, expected_text: str) -> None:
     (tmp_path / "trace.csv").write_bytes(content)
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(World(1, 4, folder=str(tmp_path)))
-    assert said in str(error.value)
+    assert expected_text in str(error.value)
 
 
 @pytest.mark.parametrize("file", ["missing.csv", "."])

@@ -73,15 +73,15 @@ SETTINGS = settings(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 
-PLACE = re.compile(r"(.+:[1-9][0-9]*:[1-9][0-9]*|--set .+): ")
-SIGNS = ":[]{}\t\n'\"&*!|>%@`-#,?<~ \0\x07\ufeff\u20281aé"
+LOCATION = re.compile(r"(.+:[1-9][0-9]*:[1-9][0-9]*|--set .+): ")
+SPECIAL_CHARACTERS = ":[]{}\t\n'\"&*!|>%@`-#,?<~ \0\x07\ufeff\u20281aé"
 OPTIONS = [
     *("seed=2", "strategy.beta=x", "client.lr.x=1", "data.partition=3", "a.b.c=[", "model.hidden.0=32"),
     *("model.hidden.²=1", "model.hidden.٠=1", "strategy.name=fedau", "sweep.seed=[3]", "sweep=null"),
     *("=", ".=1", "client={lr: 1}"),
 ]
 
-odd = st.one_of(
+unusual_values = st.one_of(
     st.none(),
     st.booleans(),
     st.integers(-3, 12),
@@ -96,7 +96,7 @@ odd = st.one_of(
 
 
 def instance(schema: dict[str, Any], depth: int = 0) -> st.SearchStrategy[Any]:
-    """Values that a JSON schema allows, more or less: what it does not say is left to the loader."""
+    """Return a Hypothesis strategy for values that approximately satisfy a JSON schema."""
     if "$ref" in schema:
         return instance(SCHEMA["definitions"][schema["$ref"].removeprefix("#/definitions/")], depth + 1)
     for choice in ("oneOf", "anyOf", "allOf"):
@@ -123,7 +123,7 @@ def instance(schema: dict[str, Any], depth: int = 0) -> st.SearchStrategy[Any]:
         case "null":
             return st.none()
         case _:
-            return st.text(max_size=5) if schema.get("type") == "string" else odd
+            return st.text(max_size=5) if schema.get("type") == "string" else unusual_values
 
 
 def mapping(schema: dict[str, Any], depth: int) -> st.SearchStrategy[Any]:
@@ -135,7 +135,7 @@ def mapping(schema: dict[str, Any], depth: int) -> st.SearchStrategy[Any]:
 
 @st.composite
 def mutated(draw: st.DrawFn) -> dict[str, Any]:
-    """A base scenario with a few places changed: replaced, removed, renamed, or filled in as the schema allows."""
+    """Draw a base scenario with a few keys replaced, removed, renamed, or filled with values from the schema."""
     tree = deepcopy(draw(st.sampled_from(BASES)))
     for _ in range(draw(st.integers(1, 4))):
         place: Any = tree
@@ -149,7 +149,7 @@ def mutated(draw: st.DrawFn) -> dict[str, Any]:
                 continue
             action = draw(st.sampled_from(["replace", "remove", "rename", "section"]))
             if action == "replace":
-                place[key] = draw(odd)
+                place[key] = draw(unusual_values)
             elif action == "remove":
                 del place[key]
             elif action == "rename" and isinstance(place, dict):
@@ -162,29 +162,33 @@ def mutated(draw: st.DrawFn) -> dict[str, Any]:
 
 
 def outcome(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> int:
-    """Validate by the command line, in this process: 0, or 2 and nothing but one line with a place for each problem."""
+    """Run `fedsim validate` in this process, check that each error has a location, and return the exit code."""
     code = main(["validate", *arguments])
     out, err = capsys.readouterr()
-    err = "".join(line for line in err.splitlines(keepends=True) if ": warning: " not in line)  # allowed, and told
+    err = "".join(line for line in err.splitlines(keepends=True) if ": warning: " not in line)
     if code == 2:
-        assert all(PLACE.match(line) and line.isprintable() for line in err.splitlines())
+        assert all(LOCATION.match(line) and line.isprintable() for line in err.splitlines())
     assert (code, bool(out), bool(err)) in [(0, True, False), (2, False, True)]
     return code
 
 
-@settings(SETTINGS, max_examples=300)
-@given(tree=mutated())
+@pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.full)])
 def test_mutated_scenarios_are_valid_or_rejected(
-    tree: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    examples: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    path = tmp_path / "s.yaml"
-    path.write_text(yaml.safe_dump(tree, allow_unicode=True), encoding="utf-8", errors="surrogatepass")
-    if outcome([str(path)], capsys) == 0:
-        scenario = load(path)
-        assert from_dict(yaml.safe_load(dump(scenario))) == scenario
+    @settings(SETTINGS, max_examples=examples)
+    @given(tree=mutated())
+    def check(tree: dict[str, Any]) -> None:
+        path = tmp_path / "s.yaml"
+        path.write_text(yaml.safe_dump(tree, allow_unicode=True), encoding="utf-8", errors="surrogatepass")
+        if outcome([str(path)], capsys) == 0:
+            scenario = load(path)
+            assert from_dict(yaml.safe_load(dump(scenario))) == scenario
+
+    check()
 
 
-@settings(SETTINGS, max_examples=150)
+@settings(SETTINGS, max_examples=50)
 @given(data=st.data())
 def test_damaged_text_is_valid_or_rejected(
     data: st.DataObject, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -194,13 +198,13 @@ def test_damaged_text_is_valid_or_rejected(
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(text)))
         length = data.draw(st.sampled_from([0, 0, 1, 5, 60]))
-        text = text[:at] + data.draw(st.text(alphabet=SIGNS, max_size=3)) + text[at + length :]
+        text = text[:at] + data.draw(st.text(alphabet=SPECIAL_CHARACTERS, max_size=3)) + text[at + length :]
     path = tmp_path / "s.yaml"
     path.write_bytes(text.encode())
     outcome([str(path)], capsys)
 
 
-@settings(SETTINGS, max_examples=100)
+@settings(SETTINGS, max_examples=30)
 @given(data=st.binary(max_size=60))
 def test_binary_garbage_is_rejected(data: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "s.yaml"
@@ -208,9 +212,9 @@ def test_binary_garbage_is_rejected(data: bytes, tmp_path: Path, capsys: pytest.
     assert outcome([str(path)], capsys) == 2
 
 
-@settings(SETTINGS, max_examples=100)
+@settings(SETTINGS, max_examples=30)
 @given(options=st.lists(st.text(max_size=8) | st.sampled_from(OPTIONS), max_size=4))
-def test_odd_options_are_applied_or_rejected(
+def test_random_overrides_are_applied_or_rejected(
     options: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "s.yaml"

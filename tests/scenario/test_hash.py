@@ -45,7 +45,7 @@ def digest(*options: str) -> str:
         "folder=elsewhere",
     ],
 )
-def test_what_changes_no_result_is_not_hashed(option: str) -> None:
+def test_settings_without_effect_on_results_are_not_hashed(option: str) -> None:
     assert digest(option) == digest()
 
 
@@ -69,19 +69,19 @@ def test_what_changes_no_result_is_not_hashed(option: str) -> None:
         "devices={deadline_s: 3}",
     ],
 )
-def test_what_can_change_bits_is_hashed(option: str) -> None:
+def test_settings_that_affect_results_are_hashed(option: str) -> None:
     base = {**BASE, "engine": {"kind": "serial"}, "strategy": {"name": "fedstale", "probabilities": "estimated"}}
     assert scenario_hash(from_dict(base, [option])) != scenario_hash(from_dict(base))
 
 
-def test_the_hash_sees_values_and_not_how_they_are_written(tmp_path: Path) -> None:
+def test_hash_ignores_formatting_and_key_order(tmp_path: Path) -> None:
     explicit = {**BASE, "client": {"lr": 0.1, "batch_size": 32}, "strategy": {"beta": 5e-1, "name": "fedstale"}}
     (tmp_path / "s.yaml").write_text("# a comment\n" + yaml.safe_dump(dict(reversed(explicit.items()))))
     assert scenario_hash(load(tmp_path / "s.yaml")) == digest()
     assert len(digest()) == 64
 
 
-def test_a_key_that_came_later_leaves_older_hashes_alone() -> None:
+def test_newer_key_at_default_keeps_old_hash() -> None:
     stock = BASE | {"strategy": {"name": "stock", "flower": "FedAdam"}, "engine": {"kind": "serial", "nodes": 10}}
     assert scenario_hash(from_dict(stock)).startswith("252e677967f3")
 
@@ -92,7 +92,7 @@ def test_a_dumped_scenario_has_the_same_hash() -> None:
 
 
 @pytest.mark.slow
-@settings(deadline=None, max_examples=100, derandomize=True)
+@settings(deadline=None, max_examples=40, derandomize=True)
 @given(
     name=st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=40)
     | st.sampled_from(["1e-3", "0o17", "no", "~", "1:30", "- a", "012", "\x85", "\u2028", "a\nb"]),

@@ -28,7 +28,7 @@ from fedsim.scenario.raw import read_scenario
 from fedsim.scenario.tree import to_plain_value
 from fedsim.scenario.types import get_allowed_values, get_config_keys
 
-NO_INPUTS = {
+NON_INPUT_FIELDS = {
     ("Figure", "panels"),
     ("Figure", "x"),
     ("Figure", "y"),
@@ -54,28 +54,28 @@ NO_INPUTS = {
     ("Text", "client"),  # what separates clients
     ("Stop", "metric"),
     *((method.__name__, "private") for method in personal.catalogue().values()),  # patterns over tensor names
-    ("LocalWork", "optimizer"),  # a word of a catalogue
+    ("LocalWork", "optimizer"),  # a built-in name
     ("Ray", "address"),
     ("Auto", "address"),
     ("Stock", "flower"),
     ("MetricsConfig", "service"),
     ("MetricsConfig", "token_env"),
-    ("MetricsConfig", "store"),  # written
-    ("TensorBoard", "folder"),  # written
+    ("MetricsConfig", "store"),  # an output path
+    ("TensorBoard", "folder"),  # an output path
     ("Mlflow", "experiment"),
-    ("Mlflow", "tracking"),  # written
+    ("Mlflow", "tracking"),  # an output path
     ("Wandb", "project"),
-    ("Checkpoint", "path"),  # written
-    *(("Card", name) for name in ("title", "ours", "files", "baseline")),  # words
+    ("Checkpoint", "path"),  # an output path
+    *(("Card", name) for name in ("title", "ours", "files", "baseline")),  # prose
     *(("Source", name) for name in ("paper", "code", "commit")),
     *(("Goal", "metric"), ("Published", "metric"), ("Published", "of"), ("Published", "where")),
     *(("Claim", name) for name in ("says", "metric", "of", "above", "below", "within")),
 }
-"""Fields of free text that name nothing that a run reads; a new one is a path (then it is marked) or stands here."""
+"""The string fields that are not input paths. A new string field must be marked as an input or listed here."""
 
 
 def configs(annotation: Any, seen: dict[str, type]) -> Iterator[type]:
-    """Yield every config class that a place of a scenario allows, those inside it too."""
+    """Yield every config class that a type annotation allows, including nested ones."""
     allowed = get_allowed_values(annotation)
     for cls in [*(allowed.members or {}).values()]:
         if f"{cls.__module__}.{cls.__qualname__}" not in seen:
@@ -99,7 +99,7 @@ def free_text(annotation: Any) -> bool:
 APP = {("LocalWork", "run_config"), ("LocalWork", "train_config")}
 
 
-def test_every_field_of_free_text_is_marked_as_an_input_or_known_to_be_none() -> None:
+def test_every_string_field_is_marked_as_input_or_listed_as_exempt() -> None:
     free = {
         (cls.__name__, name) for cls in ALL for name, key in get_config_keys(cls).items() if free_text(key.annotation)
     }
@@ -116,7 +116,7 @@ def test_every_field_of_free_text_is_marked_as_an_input_or_known_to_be_none() ->
         ("Card", "quick"),
         ("Stock", "options"),
     }
-    assert free - marked - mappings - APP == NO_INPUTS
+    assert free - marked - mappings - APP == NON_INPUT_FIELDS
     assert marked == {(name, field) for name, field, *_ in EXAMPLES}
 
 
@@ -270,7 +270,7 @@ def scenario(example: Example, path: str | Path, folder: Path) -> Scenario:
 
 
 @each
-def test_another_content_is_another_run(example: Example, tmp_path: Path) -> None:
+def test_changed_file_content_changes_hash(example: Example, tmp_path: Path) -> None:
     write, name = example[2], example[3]
     write(tmp_path, 0)
     before = scenario_hash(scenario(example, name, tmp_path))
@@ -281,7 +281,7 @@ def test_another_content_is_another_run(example: Example, tmp_path: Path) -> Non
 
 
 @each
-def test_the_same_content_is_the_same_run_wherever_it_lies(
+def test_hash_does_not_depend_on_file_location(
     example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write, name = example[2], example[3]
@@ -295,7 +295,7 @@ def test_the_same_content_is_the_same_run_wherever_it_lies(
 
 
 @each
-def test_paths_of_a_base_start_at_the_base(example: Example, tmp_path: Path) -> None:
+def test_paths_in_base_file_are_relative_to_base(example: Example, tmp_path: Path) -> None:
     *_, write, name, key, sections = example
     (tmp_path / "base").mkdir()
     write(tmp_path / "base", 0)
@@ -319,7 +319,7 @@ card: {quick: {data.path: in.npz, model: ./net.py:Net}}
 """
 
 
-def test_paths_of_a_study_in_a_base_start_at_the_base(tmp_path: Path) -> None:
+def test_study_paths_in_base_file_are_relative_to_base(tmp_path: Path) -> None:
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / "b.yaml").write_text(yaml.safe_dump(BASE) + STUDY)
     (tmp_path / "s.yaml").write_text("extends: base/b.yaml\n")
@@ -330,7 +330,7 @@ def test_paths_of_a_study_in_a_base_start_at_the_base(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("beside", ["own", "base"])
-def test_paths_start_where_the_file_says_that_has_them(beside: str, tmp_path: Path) -> None:
+def test_paths_are_relative_to_the_file_that_sets_them(beside: str, tmp_path: Path) -> None:
     for name in ("own", "base", "data"):
         (tmp_path / name).mkdir()
     npz(tmp_path / "data", 0)
@@ -338,18 +338,18 @@ def test_paths_start_where_the_file_says_that_has_them(beside: str, tmp_path: Pa
     base = {**BASE, "data": {"dataset": "npz", "clients": 3, "path": "in.npz"}, "folder": "../data"}
     (tmp_path / "base" / "b.yaml").write_text(yaml.safe_dump(base))
     (tmp_path / beside / "s.yaml").write_text("extends: ../base/b.yaml\ndevices: {file: in.csv}\n")
-    found = [one.path for one in read_inputs(load(tmp_path / beside / "s.yaml"))]
-    assert found == [str(tmp_path / "data" / "in.npz"), str(tmp_path / beside / "in.csv")]
+    result = [one.path for one in read_inputs(load(tmp_path / beside / "s.yaml"))]
+    assert result == [str(tmp_path / "data" / "in.npz"), str(tmp_path / beside / "in.csv")]
 
 
-def test_a_folder_is_the_files_that_are_read_in_it(tmp_path: Path) -> None:
+def test_folder_hash_covers_only_files_that_are_read(tmp_path: Path) -> None:
     example = NAMED["Idx"]
     idx(tmp_path, 0)
     before = scenario_hash(scenario(example, "in", tmp_path))
     (tmp_path / "in" / "readme.txt").write_text("nobody reads this")
-    found = scenario(example, "in", tmp_path)
-    assert scenario_hash(found) == before
-    assert [one.role for one in read_inputs(found)] == [
+    result = scenario(example, "in", tmp_path)
+    assert scenario_hash(result) == before
+    assert [one.role for one in read_inputs(result)] == [
         "training images",
         "training labels",
         "test images",
@@ -357,11 +357,11 @@ def test_a_folder_is_the_files_that_are_read_in_it(tmp_path: Path) -> None:
     ]
 
 
-def test_a_name_on_the_hub_is_no_file(tmp_path: Path) -> None:
+def test_hub_dataset_name_is_not_an_input_file(tmp_path: Path) -> None:
     assert read_inputs(scenario(NAMED["Hub"], "ylecun/mnist", tmp_path)) == ()
 
 
-def test_without_files_the_hash_is_the_one_of_the_first_version() -> None:
+def test_hash_without_files_matches_release_0_1() -> None:
     config = {
         "name": "x",
         "seed": 1,
@@ -375,7 +375,7 @@ def test_without_files_the_hash_is_the_one_of_the_first_version() -> None:
     assert scenario_hash(from_dict(config)) == expected
 
 
-def test_content_that_changed_under_the_same_size_and_time_is_seen(tmp_path: Path) -> None:
+def test_content_change_is_detected_despite_same_size_and_mtime(tmp_path: Path) -> None:
     trace(tmp_path, 0)
     os.utime(tmp_path / "in.csv", (1e9, 1e9))
     before = scenario_hash(scenario(NAMED["Trace"], "in.csv", tmp_path))
@@ -384,24 +384,24 @@ def test_content_that_changed_under_the_same_size_and_time_is_seen(tmp_path: Pat
     assert scenario_hash(scenario(NAMED["Trace"], "in.csv", tmp_path)) != before
 
 
-def test_a_file_that_is_as_it_was_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_file_is_not_hashed_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trace(tmp_path, 0)
-    found = scenario(NAMED["Trace"], "in.csv", tmp_path)
+    result = scenario(NAMED["Trace"], "in.csv", tmp_path)
     monkeypatch.setattr(reading, "SETTLED_NS", 0)
-    known = read_inputs(found)
+    known = read_inputs(result)
     monkeypatch.setattr(reading, "_kept_sha256", None)
-    assert read_inputs(found, known) == known
+    assert read_inputs(result, known) == known
 
 
-def test_a_file_that_is_gone_is_named_with_its_key(tmp_path: Path) -> None:
+def test_missing_input_file_is_reported_with_key(tmp_path: Path) -> None:
     trace(tmp_path, 0)
-    found = scenario(NAMED["Trace"], "in.csv", tmp_path)
+    result = scenario(NAMED["Trace"], "in.csv", tmp_path)
     (tmp_path / "in.csv").unlink()
     with pytest.raises(reading.ScenarioError, match=r"participation\.file: .*in\.csv .*No such file"):
-        read_inputs(found)
+        read_inputs(result)
 
 
-def test_validate_names_a_missing_file_also_where_only_the_data_know_the_number_of_clients(
+def test_validate_reports_missing_file_when_client_count_is_unknown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     np.savez(tmp_path / "in.npz", x=np.ones((30, 2)), y=np.arange(30) % 2, client=np.arange(30) % 3)
@@ -416,14 +416,12 @@ def test_validate_names_a_missing_file_also_where_only_the_data_know_the_number_
 
 
 @pytest.mark.parametrize("path", ["~/out", "out"])
-def test_paths_that_are_written_know_the_home_folder_too(
-    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_output_paths_expand_home_directory(path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     written = {"checkpoint": {"every": 1, "path": path}, "metrics": {"store": f"sqlite:///{path}/x.db"}}
     (tmp_path / "out").mkdir()
     run = fedsim.run({**BASE, **written}, out=f"{path}/run")
-    found = {item.relative_to(tmp_path).as_posix() for item in (tmp_path / "out").iterdir()}
-    assert found == {"out/run", "out/x.db", f"out/{run.id}"}
+    result = {item.relative_to(tmp_path).as_posix() for item in (tmp_path / "out").iterdir()}
+    assert result == {"out/run", "out/x.db", f"out/{run.id}"}
     assert [item.name for item in tmp_path.iterdir()] == ["out"]

@@ -1,4 +1,7 @@
-"""Malformed files, one kind of mistake each; expected.txt lists every problem that each must give, and no other."""
+"""Each file in corpus/ is an invalid scenario, and corpus/expected.txt lists exactly the errors that it must give.
+
+An expected error starts with its line, column and key. Values that must follow are separated by " ... ".
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,12 @@ def test_every_file_of_the_corpus_is_listed() -> None:
 
 
 @pytest.mark.parametrize("file", expected())
-def test_every_mistake_is_reported_at_its_place(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_file_is_reported_with_location_and_key(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(CORPUS)
     with pytest.raises(ScenarioError) as error:
         load(file)
     assert error.value.exit_code == 2
     given = str(error.value).splitlines()
     wanted = [text if text.startswith("wrong_base.yml:") else f"{file}:{text}" for text in expected()[file]]
-    assert [line[: len(start)] for line, start in zip(given, wanted, strict=True)] == wanted
+    for line, pattern in zip(given, wanted, strict=True):
+        assert re.match(".*".join(map(re.escape, pattern.split(" ... "))), line)

@@ -46,12 +46,12 @@ def test_defaults_are_filled_in_and_nodes_are_resolved(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("clients", "nodes", "hosts"), [(1, 1, 1), (3, 3, 2), (10, 4, 2)])
-def test_ray_defaults_follow_the_clients_and_never_the_hardware(clients: int, nodes: int, hosts: int) -> None:
+def test_ray_defaults_depend_on_clients_and_not_on_hardware(clients: int, nodes: int, hosts: int) -> None:
     scenario = from_dict({**DIGITS, "data": {"dataset": "digits", "clients": clients}, "engine": {"kind": "ray"}})
     assert (scenario.engine.nodes, scenario.engine.hosts) == (nodes, hosts)
 
 
-def test_numpy_numbers_tuples_and_paths_are_understood() -> None:
+def test_numpy_numbers_tuples_and_paths_are_accepted() -> None:
     scenario = from_dict(
         {
             **DIGITS,
@@ -67,7 +67,7 @@ def test_numpy_numbers_tuples_and_paths_are_understood() -> None:
     assert scenario.metrics.store == "a.db"
 
 
-def test_values_that_no_file_can_hold_are_rejected() -> None:
+def test_values_that_cannot_be_written_as_yaml_are_rejected() -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict({**DIGITS, "seed": {1, 2}, 3: 4, "client": {"lr": lambda: 1}})
     assert len(error.value.problems) == 3

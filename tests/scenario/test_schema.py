@@ -14,6 +14,7 @@ from fedsim.scenario.checks.triggers import list_checks
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 SHIPPED = sorted(SCENARIOS.rglob("*.yaml"))
 CHECKS_WITHOUT_FILES = tuple(check for check in list_checks() if check.asks.__name__ != "check_data_files")
+VALIDATOR = Draft7Validator(json_schema())
 CORPUS = Path(__file__).parent / "corpus"
 
 
@@ -21,36 +22,34 @@ def test_the_schema_is_valid_json_schema() -> None:
     Draft7Validator.check_schema(json_schema())
 
 
-def test_the_schema_file_beside_the_shipped_scenarios_is_up_to_date() -> None:
-    # to write it anew: ./check --write
+def test_schema_file_is_up_to_date() -> None:
+    # Regenerate the file with `./check --write`.
     assert json.loads((SCENARIOS / "schema.json").read_text()) == json.loads(schema_text())
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)
-def test_shipped_scenarios_tell_the_editor_where_the_schema_is_and_meet_it(path: Path) -> None:
+def test_shipped_scenarios_reference_and_satisfy_schema(path: Path) -> None:
     text = path.read_text()
     _, _, schema = text.splitlines()[0].partition("# yaml-language-server: $schema=")
     assert (path.parent / schema).resolve() == SCENARIOS / "schema.json"
-    Draft7Validator(json_schema()).validate(yaml.safe_load(text))
+    VALIDATOR.validate(yaml.safe_load(text))
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)
-def test_shipped_scenarios_load_unless_their_data_files_are_not_there(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_shipped_scenarios_load_without_data_files(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.scenario.checks.consistency.list_checks", lambda: CHECKS_WITHOUT_FILES)
     assert load(path).rounds >= 1
 
 
-def test_a_file_that_extends_another_may_leave_out_what_the_other_has() -> None:
-    schema = Draft7Validator(json_schema())
+def test_schema_allows_partial_sections_with_extends() -> None:
+    schema = VALIDATOR
     assert schema.is_valid({"extends": "base.yaml", "data": {"clients": 3}, "strategy": "mifa"})
     assert not schema.is_valid({"extends": "base.yaml", "client": "mifa"})
     assert not schema.is_valid({"extends": "base.yaml", "dada": {"clients": 3}})
     assert not schema.is_valid({"extends": "base.yaml", "seed": "x"})
 
 
-def test_every_key_has_a_text_and_unknown_keys_are_rejected() -> None:
+def test_schema_describes_every_key_and_rejects_unknown_keys() -> None:
     schema = json_schema()
     for definition in schema["definitions"].values():
         assert definition["additionalProperties"] is False
@@ -69,7 +68,7 @@ def test_tags_are_constants_and_required() -> None:
 @pytest.mark.parametrize(
     "name", ["unknown_key", "unknown_strategy", "missing_rounds", "negative_rate", "quoted_number"]
 )
-def test_the_schema_rejects_mistakes_of_structure(name: str) -> None:
-    assert not Draft7Validator(json_schema()).is_valid(yaml.safe_load((CORPUS / f"{name}.yaml").read_text()))
+def test_schema_rejects_structural_errors(name: str) -> None:
+    assert not VALIDATOR.is_valid(yaml.safe_load((CORPUS / f"{name}.yaml").read_text()))
     with pytest.raises(ScenarioError):
         load(CORPUS / f"{name}.yaml")

@@ -1,4 +1,4 @@
-"""Sections with several kinds: giving only the name, or only the options."""
+"""A section can be abbreviated to its name (`strategy: mifa`), or to the options of its default kind."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from jsonschema import Draft7Validator
 from fedsim.core import ScenarioError
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, sources
 
+VALIDATOR = Draft7Validator(json_schema())
 BASE: dict[str, Any] = {
     "name": "x",
     "rounds": 3,
@@ -40,16 +41,16 @@ BASE: dict[str, Any] = {
         ({"compare": [{"name": "x", "strategy": "mifa"}]}, {"compare": [{"name": "x", "strategy": {"name": "mifa"}}]}),
     ],
 )
-def test_a_word_or_options_alone_are_the_whole_mapping(short: dict[str, Any], whole: dict[str, Any]) -> None:
-    found, meant = from_dict(BASE | short), from_dict(BASE | whole)
-    assert found == meant
-    assert (dump(found), scenario_hash(found)) == (dump(meant), scenario_hash(meant))
-    assert Draft7Validator(json_schema()).is_valid(BASE | short)
+def test_shorthand_equals_full_mapping(short: dict[str, Any], whole: dict[str, Any]) -> None:
+    result, expected = from_dict(BASE | short), from_dict(BASE | whole)
+    assert result == expected
+    assert (dump(result), scenario_hash(result)) == (dump(expected), scenario_hash(expected))
+    assert VALIDATOR.is_valid(BASE | short)
 
 
-def test_options_reach_a_choice_that_nothing_was_said_of() -> None:
-    found = from_dict(BASE, ["engine.nodes=2", ("strategy.server_lr", 0.5)])
-    assert (found.engine.kind, found.engine.nodes, found.strategy.name, found.strategy.server_lr) == (
+def test_overrides_apply_to_default_section() -> None:
+    result = from_dict(BASE, ["engine.nodes=2", ("strategy.server_lr", 0.5)])
+    assert (result.engine.kind, result.engine.nodes, result.strategy.name, result.strategy.server_lr) == (
         "auto",
         2,
         "fedavg",
@@ -57,33 +58,33 @@ def test_options_reach_a_choice_that_nothing_was_said_of() -> None:
     )
 
 
-def test_options_are_laid_over_a_word_alone() -> None:
-    found = from_dict(BASE | {"strategy": "fedstale"}, ["strategy.server_lr=0.5"])
-    assert (found.strategy.name, found.strategy.server_lr) == ("fedstale", 0.5)
+def test_overrides_merge_with_shorthand() -> None:
+    result = from_dict(BASE | {"strategy": "fedstale"}, ["strategy.server_lr=0.5"])
+    assert (result.strategy.name, result.strategy.server_lr) == ("fedstale", 0.5)
 
 
-def test_options_of_the_default_are_dropped_when_another_kind_is_chosen() -> None:
-    found = from_dict(BASE | {"strategy": {"normalise": "population", "server_lr": 0.5}}, ["strategy.name=fedstale"])
-    assert (found.strategy.name, found.strategy.server_lr) == ("fedstale", 0.5)
+def test_switching_kind_drops_options_of_default_kind() -> None:
+    result = from_dict(BASE | {"strategy": {"normalise": "population", "server_lr": 0.5}}, ["strategy.name=fedstale"])
+    assert (result.strategy.name, result.strategy.server_lr) == ("fedstale", 0.5)
 
 
-def test_a_word_alone_is_laid_over_a_base_as_its_mapping(tmp_path: Path) -> None:
+def test_shorthand_merges_with_base_file(tmp_path: Path) -> None:
     (tmp_path / "base.yaml").write_text(dump(from_dict(BASE | {"strategy": {"name": "fedstale", "server_lr": 0.5}})))
     (tmp_path / "s.yaml").write_text("extends: base.yaml\nstrategy: mifa\n")
-    found = load(tmp_path / "s.yaml")
-    assert (found.strategy.name, found.strategy.server_lr) == ("mifa", 0.5)
-    assert {key: sources(found)[f"strategy.{key}"].source for key in ("name", "server_lr")} == {
+    result = load(tmp_path / "s.yaml")
+    assert (result.strategy.name, result.strategy.server_lr) == ("mifa", 0.5)
+    assert {key: sources(result)[f"strategy.{key}"].source for key in ("name", "server_lr")} == {
         "name": "file",
         "server_lr": "base",
     }
 
 
-def test_a_wrong_word_alone_is_reported_with_what_there_is() -> None:
+def test_misspelled_shorthand_gets_a_suggestion() -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.name: .*'mifaa'.*'mifa'"):
         from_dict(BASE | {"strategy": "mifaa"})
 
 
-def test_a_reference_alone_starts_at_the_folder_of_its_base(tmp_path: Path) -> None:
+def test_plugin_shorthand_in_base_is_relative_to_base(tmp_path: Path) -> None:
     for folder in ("common", "own"):
         (tmp_path / folder).mkdir()
     who = (

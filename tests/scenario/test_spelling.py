@@ -38,9 +38,9 @@ def american(value: Any) -> Any:
 @pytest.mark.parametrize("section", SECTIONS)
 def test_both_spellings_in_a_file_give_the_same_scenario(section: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(BASE | american(section)))
-    found, expected = load(tmp_path / "s.yaml"), from_dict(BASE | section, folder=str(tmp_path))
-    assert found == expected != from_dict(BASE, folder=str(tmp_path))
-    assert (scenario_hash(found), dump(found)) == (scenario_hash(expected), dump(expected))
+    result, expected = load(tmp_path / "s.yaml"), from_dict(BASE | section, folder=str(tmp_path))
+    assert result == expected != from_dict(BASE, folder=str(tmp_path))
+    assert (scenario_hash(result), dump(result)) == (scenario_hash(expected), dump(expected))
 
 
 def test_the_schema_accepts_and_checks_both_spellings() -> None:
@@ -57,27 +57,27 @@ def test_an_override_replaces_either_spelling(written: str, key: str, tmp_path: 
     (tmp_path / "s.yaml").write_text(f"extends: base.yaml\nstrategy: {{{key}: population}}\n")
     by_option = from_dict(base, [f"strategy.{key}=population"])
     (by_sweep,) = expand(base | {"sweep": {f"strategy.{key}": ["population"]}})
-    found = [by_option, by_sweep, read(base, {f"strategy__{key}": "population"}), load(tmp_path / "s.yaml")]
-    assert set(map(scenario_hash, found)) == {scenario_hash(from_dict(POPULATION))}
+    result = [by_option, by_sweep, read(base, {f"strategy__{key}": "population"}), load(tmp_path / "s.yaml")]
+    assert set(map(scenario_hash, result)) == {scenario_hash(from_dict(POPULATION))}
     assert sources(by_option)["strategy.normalise"].source == "--set"
 
 
-def test_strategy_options_and_variants_accept_it() -> None:
+def test_strategy_options_and_variants_accept_normalize() -> None:
     lines = [
         "fedavg:normalise=population",
         {"name": "fedavg", "normalise": "population", "rounds": 3},
         {"name": "mine", "strategy.normalise": "population"},
     ]
-    found, expected = (get_compared_entries(read_with_strategies(BASE, one, [])) for one in (american(lines), lines))
-    assert list(found) == list(expected)
-    assert found[lines[0]] == FedAvg(normalise="population")
-    assert found["mine"].scenario == expected["mine"].scenario
+    result, expected = (get_compared_entries(read_with_strategies(BASE, one, [])) for one in (american(lines), lines))
+    assert list(result) == list(expected)
+    assert result[lines[0]] == FedAvg(normalise="population")
+    assert result["mine"].scenario == expected["mine"].scenario
     assert main(["check", "fedavg:normalize=population"]) == 0
 
 
 @pytest.mark.slow
-def test_baseline_and_tuning_accept_it(tmp_path: Path) -> None:
-    found = fedsim.compare(
+def test_baseline_and_tuning_accept_normalize(tmp_path: Path) -> None:
+    result = fedsim.compare(
         BASE,
         ["fedavg", "fedavg:normalize=population"],
         seeds=1,
@@ -87,13 +87,13 @@ def test_baseline_and_tuning_accept_it(tmp_path: Path) -> None:
         parallel=1,
         out=tmp_path,
     )
-    assert found.baseline == "fedavg:normalise=population"
-    assert found.tuning is not None
-    assert list(found.tuning.kept) == [(found.baseline, "strategy.normalize")]
+    assert result.baseline == "fedavg:normalise=population"
+    assert result.tuning is not None
+    assert list(result.tuning.kept) == [(result.baseline, "strategy.normalize")]
 
 
 @pytest.mark.parametrize("rule", [FedAvg, FedVARP])
-def test_constructors_accept_it(rule: Any) -> None:
+def test_constructors_accept_normalize(rule: Any) -> None:
     assert rule(normalize="inverse_probability") == rule(normalise="inverse_probability") != rule()
     with pytest.raises(TypeError, match="both"):
         rule(normalize="participants", normalise="inverse_probability")
@@ -104,7 +104,7 @@ def test_constructors_accept_it(rule: Any) -> None:
     [{"normalise": "population", "normalize": "participants"}, {"name": "fedstale", "normalize": "population"}],
     ids=["both spellings", "no such option"],
 )
-def test_it_is_rejected_when_ambiguous_or_unknown(strategy: dict[str, str]) -> None:
+def test_normalize_is_rejected_when_ambiguous_or_unknown(strategy: dict[str, str]) -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict(BASE | {"strategy": strategy})
     assert [problem.key for problem in error.value.problems] == ["strategy.normalize"]
@@ -113,5 +113,5 @@ def test_it_is_rejected_when_ambiguous_or_unknown(strategy: dict[str, str]) -> N
 def test_a_plugins_own_normalize_option_is_not_renamed(tmp_path: Path) -> None:
     (tmp_path / "data.py").write_text("def load(normalize: bool = False): ...\n")
     data = {"dataset": "./data.py:load", "clients": 2}
-    found = from_dict(BASE | {"data": data}, ["data.normalize=true"], folder=str(tmp_path))
-    assert (found.data.normalize, found.data.normalise) == (True, None)
+    result = from_dict(BASE | {"data": data}, ["data.normalize=true"], folder=str(tmp_path))
+    assert (result.data.normalize, result.data.normalise) == (True, None)

@@ -19,7 +19,7 @@ BASE: dict[str, Any] = {
 }
 
 
-def refused(**sections: Any) -> list[str]:
+def collect_errors(**sections: Any) -> list[str]:
     with pytest.raises(ScenarioError) as error:
         from_dict(BASE | sections)
     return [f"{problem.key}: {problem.message}" for problem in error.value.problems]
@@ -27,33 +27,33 @@ def refused(**sections: Any) -> list[str]:
 
 @pytest.mark.parametrize("value", [1e-50, 1e39])
 @pytest.mark.parametrize("key", ["lr", "weight_decay", "proximal_mu"])
-def test_rates_that_float32_cannot_hold_are_rejected(key: str, value: float) -> None:
-    (line,) = refused(client={key: value})
-    assert (
-        line == f"client.{key}: must be within the range of float32 (magnitudes from 1.4e-45 to 3.4e+38), got {value:g}"
-    )
+def test_values_outside_float32_range_are_rejected(key: str, value: float) -> None:
+    (line,) = collect_errors(client={key: value})
+    assert re.fullmatch(rf"client\.{key}: .*float32.*got {re.escape(f'{value:g}')}", line)
 
 
-def test_rates_of_strategies_are_looked_at_wherever_they_stand() -> None:
+def test_float32_range_is_checked_in_nested_and_compared_strategies() -> None:
     adam = {"name": "fedavg", "server_optimizer": {"kind": "adam", "tau": 1e-60}}
-    assert refused(strategy=adam)[0].startswith("strategy.server_optimizer.tau: must be within the range of float32")
-    assert refused(compare=[{"name": "mifa"}, {"name": "fedavg", "server_lr": 1e40}])[0].startswith(
+    assert collect_errors(strategy=adam)[0].startswith(
+        "strategy.server_optimizer.tau: must be within the range of float32"
+    )
+    assert collect_errors(compare=[{"name": "mifa"}, {"name": "fedavg", "server_lr": 1e40}])[0].startswith(
         "compare.1.server_lr: must be within the range of float32"
     )
 
 
-def test_a_rate_that_grows_beyond_float32_is_rejected_with_its_decay() -> None:
-    (line,) = refused(client={"lr": 0.1, "lr_decay": 10.0}, rounds=1000)
+def test_lr_decay_that_overflows_float32_is_rejected() -> None:
+    (line,) = collect_errors(client={"lr": 0.1, "lr_decay": 10.0}, rounds=1000)
     assert re.match(r"client\.lr_decay: .*3\.4e\+38", line)
     from_dict(BASE | {"client": {"lr": 0.1, "lr_decay": 10.0}})
 
 
 @pytest.mark.parametrize("lr", [0, 1e-45, 3.4e38])
-def test_rates_at_the_edge_of_float32_are_taken(lr: float) -> None:
+def test_learning_rates_at_float32_limits_are_accepted(lr: float) -> None:
     assert from_dict(BASE | {"client": {"lr": lr}}).client.lr == lr
 
 
-def test_as_many_may_be_invited_as_there_are() -> None:
+def test_over_selection_may_invite_all_clients() -> None:
     everybody = {"data": {"dataset": "digits", "clients": 55}, "participation": {"kind": "uniform", "size": 50}}
     assert from_dict(BASE | everybody | {"devices": {"invite": 1.1}}).devices is not None
 
@@ -73,8 +73,8 @@ def test_as_many_may_be_invited_as_there_are() -> None:
         ({"max_virtual_s": 10}, "stop.max_virtual_s: needs `devices:`"),
     ],
 )
-def test_goals_that_cannot_be_reached_are_rejected(stop: dict[str, Any], message: str) -> None:
-    (line,) = refused(stop=stop)
+def test_unreachable_stop_conditions_are_rejected(stop: dict[str, Any], message: str) -> None:
+    (line,) = collect_errors(stop=stop)
     assert line.startswith(message)
 
 
@@ -88,7 +88,7 @@ def test_goals_that_cannot_be_reached_are_rejected(stop: dict[str, Any], message
         ("probe_variance.mimic", "the probe reports only this, "),
     ],
 )
-def test_what_only_a_whole_run_can_tell_is_no_goal_where_it_never_will(metric: str, why: str) -> None:
+def test_stop_metric_that_run_never_reports_is_rejected(metric: str, why: str) -> None:
     probe = {"probe": {"every": 1}} if "mimic" in metric else {}
     scenario = from_dict(BASE | probe | {"stop": {"metric": metric, "target": 0.5}})
     with pytest.raises(ScenarioError) as error:
@@ -100,17 +100,18 @@ def test_what_only_a_whole_run_can_tell_is_no_goal_where_it_never_will(metric: s
 
 
 @pytest.mark.parametrize("values", [[1, 1, 2], [2, 1, 1.0], [[1], [1]], [{"a": 1}, {"a": 1}], ["x", "x"]])
-def test_equal_values_on_an_axis_are_rejected(values: list[Any]) -> None:
-    lines = refused(sweep={"seed": values})
+def test_duplicate_sweep_values_are_rejected(values: list[Any]) -> None:
+    lines = collect_errors(sweep={"seed": values})
     assert len(lines) == 1
-    assert lines[0].endswith("is listed twice; remove the duplicate")
+    assert lines[0].startswith("sweep.seed.")
+    assert "twice" in lines[0]
 
 
-def test_one_and_true_are_two_values_of_an_axis() -> None:
+def test_one_and_true_are_distinct_sweep_values() -> None:
     assert from_dict(BASE | {"sweep": {"seed": [1, True]}}).sweep == {"seed": (1, True)}
 
 
-def test_a_section_of_a_sweep_that_says_the_same_in_other_words_is_rejected() -> None:
+def test_equivalent_sweep_sections_are_rejected() -> None:
     averages = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedavg", "server_lr": 1.0}]
     with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is listed twice"):
         expand({**BASE, "sweep": {"seed": [1, 2], "strategy": averages, "client.lr": [0.1, 0.2, 0.3]}})

@@ -31,12 +31,12 @@ from fedsim.scenario.yaml_reader import MAX_BYTES, read, resolve
         ("", None),
     ],
 )
-def test_unquoted_words_follow_the_core_schema_of_yaml_1_2(text: str, value: object) -> None:
+def test_unquoted_scalars_follow_yaml_1_2_core_schema(text: str, value: object) -> None:
     assert resolve(text) == value
     assert type(resolve(text)) is type(value)
 
 
-def test_quoted_words_are_text() -> None:
+def test_quoted_scalars_are_strings() -> None:
     assert to_plain_value(read(b"a: '3'\nb: \"true\"\nc: |\n  1\nd: !!str 3\n", "f").root) == {  # type: ignore[arg-type]
         "a": "3",
         "b": "true",
@@ -45,46 +45,46 @@ def test_quoted_words_are_text() -> None:
     }
 
 
-def test_every_value_knows_its_line_and_column() -> None:
+def test_values_record_line_and_column() -> None:
     document = read("é: 1\nb:\n  - x\n  - {c: 2}\n".encode(), "f.yaml")
     assert document.root is not None
     places = [find_nearest_node(document.root, path).place for path in (["é"], ["b", "0"], ["b", "1", "c"])]
     assert [(place.line, place.column) for place in places] == [(1, 4), (3, 5), (4, 9)]
 
 
-def test_a_byte_order_mark_is_no_part_of_the_text() -> None:
+def test_byte_order_mark_is_ignored() -> None:
     assert to_plain_value(read(b"\xef\xbb\xbfname: x\n", "f").root) == {"name": "x"}  # type: ignore[arg-type]
 
 
-def test_line_ends_of_all_systems_are_understood() -> None:
+def test_windows_line_endings_are_accepted() -> None:
     document = read(b"a: 1\r\nb: 2\r\n", "f")
     assert to_plain_value(document.root) == {"a": 1, "b": 2}  # type: ignore[arg-type]
     assert find_nearest_node(document.root, ["b"]).place.line == 2  # type: ignore[arg-type]
 
 
-def test_aliases_repeat_values_and_merge_keys_yield_to_their_own() -> None:
+def test_aliases_expand_and_explicit_keys_override_merged_keys() -> None:
     text = b"base: &b {x: 1, y: 2}\nlist: [*b, 3]\nown:\n  <<: *b\n  y: 5\nboth:\n  <<: [{y: 7}, *b]\n"
     document = read(text, "f")
     assert not document.problems
-    found = to_plain_value(document.root)  # type: ignore[arg-type]
-    assert found["list"] == [{"x": 1, "y": 2}, 3]
-    assert found["own"] == {"x": 1, "y": 5}
-    assert found["both"] == {"x": 1, "y": 7}
+    result = to_plain_value(document.root)  # type: ignore[arg-type]
+    assert result["list"] == [{"x": 1, "y": 2}, 3]
+    assert result["own"] == {"x": 1, "y": 5}
+    assert result["both"] == {"x": 1, "y": 7}
 
 
-def test_what_stands_before_a_syntax_error_is_kept() -> None:
+def test_values_before_syntax_error_are_kept() -> None:
     document = read(b"a: 1\nb: {c: 2}\nd: [1, 2\ne: 3\n", "f")
     assert not document.complete
     assert to_plain_value(document.root) == {"a": 1, "b": {"c": 2}}  # type: ignore[arg-type]
     assert len(document.problems) == 1
 
 
-def test_a_file_beyond_the_limit_is_not_parsed() -> None:
+def test_oversized_file_is_not_parsed() -> None:
     document = read(b"x" * (MAX_BYTES + 1), "f")
     assert document.root is None
     assert "too large" in document.problems[0].message
 
 
-def test_eight_million_open_brackets_end_at_once() -> None:
+def test_extreme_nesting_is_rejected() -> None:
     document = read(b"a: " + b"[" * 8_000_000, "f")
     assert [problem.message for problem in document.problems] == ["values are nested more than 100 deep"]
