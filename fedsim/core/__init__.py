@@ -1,7 +1,7 @@
 """The interfaces and value types on which all other packages depend.
 
-Subclass `Rule` for a new strategy and `Correction` for a client drift correction. Implement `Process` for a
-participation process and `ClientData` for a dataset. This package imports neither PyTorch, Flower nor Ray.
+Subclass `Rule` for a new strategy and `Correction` for a client drift correction. Implement `ParticipationProcess` to
+decide which clients take part, and `ClientData` for a dataset. This package does not import PyTorch, Flower or Ray.
 """
 
 from fedsim.core.client_hooks import ClientHalf, LocalStep, Order

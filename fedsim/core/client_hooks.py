@@ -1,12 +1,13 @@
-"""Client hooks (`ClientHalf`): the part of a rule or a drift correction that runs on the clients.
+"""Client hooks: the part of an aggregation rule or a drift correction that runs on the clients.
 
-With the model, the server sends an `Order`: vectors for all clients, numbers for each, and a proximal term. The hooks
-are pure functions of a lane of C clients. `begin` runs before training, and returns a shift for every gradient and the
-starting parameters. `remember` runs after training, and returns the vectors that clients store or that enter sums.
+Along with the model, the server sends `ClientInstructions`: vectors for all clients, numbers for each client, and a
+proximal term. The hooks are pure functions of a lane, a batch of C clients that train together. `before_training`
+returns a term to add to every gradient, and the starting parameters. `after_training` returns the vectors that clients
+store or send.
 
-Arrays have shape (C, d). Row c belongs to client c of the lane and must not depend on any other row. The stored vectors
-stay on the clients' hosts, like h_i. Custom hooks always receive NumPy arrays. On a GPU, built-in hooks receive device
-arrays with the same interface (`fedsim.clients.device`).
+Arrays have shape (C, d), where d is the number of parameters. Row c belongs to client c of the lane and must not depend
+on any other row. The stored vectors stay on the workers. Custom hooks always receive NumPy arrays. On a GPU, built-in
+hooks receive device arrays with the same interface (`fedsim.clients.device`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import numpy.typing as npt
 Rows = npt.NDArray[Any]
 """One vector per client, (C, d). Runs use float32, but hooks keep the precision of their arguments."""
 OWN_MODEL = "own model"
-"""The name of the memory that holds a client's own model; see `Rule.receivers`."""
+"""The name of the stored vector that holds a client's own model, in strategies such as FedAWE."""
 AHEAD = "own model ahead"
 """The name of a broadcast vector that clients add to the global model before they store it as their own.
 
@@ -35,12 +36,14 @@ class Order:
 
     Attributes
     ----------
-    shared : vectors (d,) for all clients, by name. They are sent as float32.
-    numbers : (|S|,) a number for each client of the cohort, by name.
-    pull : the proximal term pull * (w - x) is added to every gradient, where x is the client's starting point.
-    rate : a factor for the learning rates of the round.
-    silent : the round has no communication. Clients only train locally, and metrics are still recorded.
+    shared : model-sized vectors for all clients, by name. They are sent as float32.
+    per_client : arrays with one number for each participant, by name.
+    proximal_mu : clients add proximal_mu * (w - x) to every gradient, where w is the local model and x its start.
+    lr_factor : a factor for the clients' learning rate in this round.
+    skips_communication : the round has no communication. Clients only train locally, and metrics are still recorded.
 
+    Examples
+    --------
     >>> Order(pull=0.1).empty, Order().empty  # FedProx's proximal term, and no extra data
     (False, True)
     """
@@ -52,7 +55,7 @@ class Order:
     silent: bool = False
 
     def __post_init__(self) -> None:
-        numbers = {name: np.asarray(each, np.float64) for name, each in self.numbers.items()}
+        numbers = {name: np.asarray(values, np.float64) for name, values in self.numbers.items()}
         object.__setattr__(self, "numbers", numbers)  # Messages hold float64.
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
@@ -60,9 +63,9 @@ class Order:
         return "NOTHING" if self is NOTHING else super().__reduce_ex__(protocol)
 
     def beside(self, other: Order) -> Order:
-        """Merge this `Order` with another one. Their vectors and numbers must have different names."""
-        twice = set(self.shared) & set(other.shared) | set(self.numbers) & set(other.numbers)
-        assert not twice, f"both orders use the names {twice}"
+        """Merge two sets of client instructions. Their vectors and per-client numbers must have different names."""
+        duplicates = set(self.shared) & set(other.shared) | set(self.numbers) & set(other.numbers)
+        assert not duplicates, f"the rule and its correction both send {duplicates} to the clients; rename one"
         return Order(
             {**self.shared, **other.shared},
             {**self.numbers, **other.numbers},
@@ -72,20 +75,22 @@ class Order:
         )
 
     def at(self, places: npt.NDArray[Any]) -> Order:
-        """Return a copy that keeps the per-client numbers only for the clients at these positions of the cohort."""
+        """Return a copy of the instructions for only the participants at the given positions."""
         if not self.numbers:
             return self
-        return replace(self, numbers={name: each[places] for name, each in self.numbers.items()})
+        return replace(self, numbers={name: values[places] for name, values in self.numbers.items()})
 
     def sent(self) -> Order:
-        """Return a copy as the clients receive it, with float32 vectors. An empty `Order` returns `NOTHING`."""
+        """Return the instructions as the clients receive them, with the shared vectors converted to float32."""
         if self.empty:
             return NOTHING
-        return replace(self, shared={name: one.astype(np.float32, copy=False) for name, one in self.shared.items()})
+        return replace(
+            self, shared={name: vector.astype(np.float32, copy=False) for name, vector in self.shared.items()}
+        )
 
     @property
     def empty(self) -> bool:
-        """Whether the server sends only the model."""
+        """Whether there are no instructions for the clients, so that the server sends only the model."""
         return self == NOTHING if not (self.shared or self.numbers) else False  # `==` on arrays has no truth value
 
 
@@ -94,18 +99,18 @@ NOTHING = Order()
 
 @dataclass(frozen=True)
 class Before:
-    """The inputs of the client hooks for C clients that train together (a lane), before their training starts.
+    """The inputs of the client hooks for a batch of C clients (a lane), before their local training starts.
 
     Attributes
     ----------
     round : the round, from 1.
     params : (d,) the global model.
-    own : the hooks' memories by name, (C, d); zeros for a client that has none yet.
-    seen : (C,) whether a client has memories.
-    shared, numbers : this lane's part of the order, (d,) and (C,).
-    rate : the learning rate of the first local step.
-    gradient : (C, d) the gradient of each client's objective at the model, over all its examples. It is only computed
-        for hooks that set `gradients`.
+    stored : the vectors (C, d) that the clients stored earlier, by name; zeros for a client that has none yet.
+    has_stored : (C,) whether each client has stored vectors.
+    shared, per_client : the vectors (d,) and the numbers (C,) that the server sent to these clients, by name.
+    lr : the learning rate of the first local step.
+    gradient : (C, d) each client's gradient at the global model, over all its examples. It is only computed for hooks
+        that set `needs_full_gradient`.
     """
 
     round: int
@@ -120,17 +125,17 @@ class Before:
 
 @dataclass(frozen=True)
 class Trained:
-    """The result of a lane's local training.
+    """The result of local training for a batch of C clients, as the hook `after_training` receives it.
 
     Attributes
     ----------
     delta : (C, d) local minus global parameters.
-    steps : (C,) local steps K_i.
-    way : (C,) the distance that these steps cover under a constant gradient of 1. It is the sum of their learning
-        rates (K_i lr at a constant rate), and more with momentum.
-    shift : (C, d) the shift that `begin` of the same object returned; None after a failure in the lane.
+    steps : (C,) the number of local steps of each client.
+    effective_lr : (C,) the distance that these steps cover under a constant gradient of 1. It is the sum of their
+        learning rates, and more with momentum.
+    shift : (C, d) the gradient shift that the same object's `before_training` returned; None if a client failed.
     fisher : (C, d) the diagonal Fisher information of each client's examples at its trained model. It is only
-        computed for hooks that set `informed`.
+        computed for hooks that set `needs_fisher`.
     """
 
     delta: Rows
@@ -142,10 +147,13 @@ class Trained:
 
 @dataclass(frozen=True)
 class Pace:
-    """How a client's learning rate adapts to its gradients within a round; see `fedsim.optimizers.pacing`.
+    """The settings of FedHyper's scheduler, which adapts each client's learning rate after every local step.
 
-    The factor stays between 1/bound and bound. `epsilon` is the weight of the server's last update `last` (d,), which
-    is ignored if it is None.
+    Attributes
+    ----------
+    bound : the factor on the learning rate stays between 1/bound and bound.
+    epsilon : the weight of `server_update` in the adaptation.
+    server_update : (d,) the server's previous update, or None to ignore it.
     """
 
     bound: float
@@ -155,14 +163,21 @@ class Pace:
 
 @dataclass(frozen=True)
 class LocalStep:
-    """One local step of the A clients of a lane that are still training, before it is taken.
+    """The next local step of the A clients in a batch that are still training. An `on_step` callback receives it.
 
     Attributes
     ----------
-    rows : (A,) the clients' rows in the lane.
+    rows : (A,) the clients' positions in the batch.
     params : (A, d) a copy of the clients' current parameters.
     lr : the step's learning rate.
-    gradient : returns the gradients (A, d) of the loss on this step's batches, at any parameters (A, d).
+    gradient : a function that returns the loss gradients (A, d) on this step's examples, at any parameters (A, d).
+
+    Examples
+    --------
+    >>> def look_ahead(step):  # Use the gradient after a trial step, as the extragradient method does.
+    ...     return step.gradient(step.params - step.lr * step.gradient(step.params))
+    >>> look_ahead(LocalStep(np.array([0]), np.array([[2.0]]), 0.5, lambda params: params)).tolist()
+    [[1.0]]
     """
 
     rows: npt.NDArray[np.int64]
@@ -172,30 +187,30 @@ class LocalStep:
 
 
 StepHook = Callable[[LocalStep], Rows | None]
-"""Is called before each local step. It returns None, or rows (A, d) that replace the gradients of the loss."""
+"""A callback that runs before each local step. It returns None, or rows (A, d) that replace the loss gradients."""
 
 
 @dataclass(frozen=True)
 class Given:
-    """Extra inputs that modify the local training of a lane's C clients, such as a gradient correction.
+    """Changes to the local training of a batch of C clients, such as a term that is added to their gradients.
 
-    By default, training is not modified.
+    The default values leave training unchanged. w stands for a client's current parameters.
 
     Attributes
     ----------
     shift : (C, d) added to every gradient.
     start : (C, d) each client's starting parameters, instead of the global model.
-    pull : the proximal term pull * (w - start) is added to every gradient.
-    rate : a factor for the learning rates.
-    taken : (C,) the number of earlier rounds in which each client delivered, if batches carry over between rounds.
-    pace : how each client's learning rate adapts to its gradients; None for no adaptation.
-    frozen : the indices of the layout's tensors that do not train. Their update is exactly zero.
+    proximal_mu : proximal_mu * (w - start) is added to every gradient.
+    lr_factor : a factor for the learning rates.
+    completed_rounds : (C,) the number of rounds that each client has completed, if batches carry over between rounds.
+    adaptive_lr : how each client's learning rate adapts to its gradients; None for no adaptation.
+    frozen : the indices of the model's tensors that do not train. Their update is exactly zero.
     private : the indices of the tensors that are not sent to the server. No proximal term applies to them.
-    on_step : is called before each local step.
-    draws : (C,) for each client, the round that keys its random draws, if that is not the lane's round.
+    on_step : a callback that runs before each local step.
+    draw_rounds : (C,) the round number that seeds each client's random draws, if it is not the current round.
     decay : decay * w is added to every gradient along with `shift`. With shift = -decay * anchor, this is a proximal
         term toward any anchor.
-    relative : measure the deltas from `start`. By default they are measured from the global model.
+    delta_from_start : measure the updates from `start`. By default they are measured from the global model.
     """
 
     shift: Rows | None = None
@@ -212,7 +227,7 @@ class Given:
     decay: float = 0.0
 
     def get_draw_rounds(self, round: int) -> int | npt.NDArray[np.int64]:
-        """Return the round number that seeds the lane's random draws, or one per client (C,) if they differ."""
+        """Return the round number that seeds the clients' random draws, or one number per client if they differ."""
         if self.draws is None:
             return round
         return self.draws if (self.draws != self.draws[0]).any() else int(self.draws[0])
@@ -222,21 +237,35 @@ PLAIN = Given()
 
 
 class ClientHalf:
-    """The client hooks of a strategy or a drift correction. By default they do nothing.
+    """The methods of a strategy or a drift correction that run on the clients, before and after local training.
 
-    The object is sent to the hosts, so it must be a frozen dataclass of options, without other state.
+    By default the hooks do nothing. The object is sent to the workers, so it must be a frozen dataclass of options,
+    without other state.
+
+    Examples
+    --------
+    >>> class RepeatDirection(ClientHalf):
+    ...     memories = ("previous",)
+    ...
+    ...     def begin(self, lane):
+    ...         return Given(shift=-0.5 * lane.own["previous"])  # Push the model along the previous update.
+    ...
+    ...     def remember(self, lane, trained):
+    ...         return {"previous": trained.delta}
+    >>> RepeatDirection().idle
+    False
     """
 
     memories: ClassVar[tuple[str, ...]] = ()
-    """The names of the vectors (d,) that each client stores between rounds. For `delta`, set `remembers` instead."""
+    """The names of the vectors (d,) that each client stores between rounds. For `delta`, use `stores_updates`."""
     gradients: ClassVar[bool] = False
-    """Whether the hooks need `Before.gradient`, which costs one more pass over each client's examples."""
+    """Whether the hooks need each client's gradient at the global model, which costs one more pass over its data."""
     informed: ClassVar[bool] = False
-    """Whether the hooks need `Trained.fisher`, which costs one pass for each class."""
+    """Whether the hooks need each client's Fisher information, which costs one pass over its data for each class."""
     trains_offline: ClassVar[bool] = False
-    """Whether absent clients train too. They run the hooks without `numbers`, and send nothing."""
+    """Whether absent clients train too. They run the hooks without per-client numbers, and send nothing."""
     one_model: ClassVar[str | None] = None
-    """The reason why the hooks cannot be used when clients move between server models; None if they can."""
+    """The reason why the hooks cannot be used in a clustered strategy, for the error message; None if they can."""
 
     def begin(self, lane: Before) -> Given:
         """Run before local training. Return how to modify it, for example with a term to add to every gradient."""
@@ -245,19 +274,19 @@ class ClientHalf:
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Run after local training. Return named vectors (C, d) for the clients to store or for the server to sum.
 
-        The result must hold the new value of every name in `memories`.
+        The result must hold the new value of every name in `stored_vectors`.
         """
         return {}
 
     def known(self, lane: Before) -> Mapping[str, Rows]:
-        """Return the server's copy (C, d) of each stored vector before this round. A codec compresses the change.
+        """Return the value (C, d) of each stored vector that the server already has. Only the change is compressed.
 
-        By default these are the clients' memories. Override this if a vector does not start from zero.
+        By default these are the vectors that the clients stored. Override this if a vector does not start from zero.
         """
         return lane.own
 
     @property
     def idle(self) -> bool:
-        """Whether neither `begin` nor `remember` is overridden."""
-        kind = type(self)
-        return kind.begin is ClientHalf.begin and kind.remember is ClientHalf.remember
+        """Whether the object overrides neither `before_training` nor `after_training`, so that both can be skipped."""
+        cls = type(self)
+        return cls.begin is ClientHalf.begin and cls.remember is ClientHalf.remember

@@ -12,7 +12,7 @@
     rng      a NumPy generator that is specific to (seed, round, client)
     state    the `state` of this client's previous `Work`, or None the first time
 
-If `train` also has a parameter `shared`, it receives the (d,) float32 vectors that the strategy's `order` broadcasts.
+If `train` also has a parameter `shared`, it receives the (d,) float32 vectors that the strategy sends to all clients.
 If it has a parameter `client`, it receives the client's id.
 
 If a part of the model is kept in `state`, the class needs a method that provides the model to evaluate. It gets the
@@ -32,10 +32,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.tagged import OneOf
+
+if TYPE_CHECKING:
+    from fedsim.core.local_work import LocalWork
 
 ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
 SHARED = "shared"
@@ -46,17 +49,19 @@ CLIENT = "client"
 
 @dataclass(frozen=True)
 class Work:
-    """The result of one client's local training.
+    """The result of one client's local training, which the `train` method of a custom training class returns.
 
     Attributes
     ----------
-    delta : local minus global parameters, as a (d,) vector or as tensors by name. The trained module is also accepted.
+    delta : local minus global parameters, as one flat vector or as tensors by name. The trained module is accepted too.
     metrics : numbers by name. The mean over a round's clients is logged as `client.<name>`. A metric named `loss` or
         `train_loss` also becomes the run's `train_loss`.
     state : passed to this client the next time it participates. It may hold numbers, strings, arrays and tensors,
         nested in lists, tuples and mappings. It stays on the client's worker and is saved in checkpoints.
-    scalars : (n,) numbers that are sent instead of a delta. The class must define `restore`.
+    scalars : a few numbers that are sent instead of a delta. The training class must then define `restore`.
 
+    Examples
+    --------
     >>> Work(delta=[0.5, -0.5], metrics={"loss": 0.25}).metrics
     {'loss': 0.25}
     """
@@ -82,25 +87,25 @@ class ClientWork:
     personalizes: ClassVar[bool] = False
     """Whether `personalize` turns the global model and a client's state into the client's own model."""
 
-    def build(self, folder: str, client: Any) -> Any:
+    def build(self, folder: str, client: LocalWork) -> Any:
         """Return the object whose `train` method trains a client, or None for built-in training.
 
         `folder` is the base of relative paths, and `client` is the scenario's `client:` section.
         """
         return None
 
-    def scalars(self, client: Any) -> int | None:
-        """Return how many scalars a client sends, or None if that is not known before training."""
+    def scalars(self, client: LocalWork) -> int | None:
+        """Return how many numbers a client uploads instead of a full update, or None if not known in advance."""
         return None
 
-    def problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each key of the `client:` section that conflicts with this method."""
+    def problems_in(self, client: LocalWork) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) for each key of the `client:` section that conflicts with this training method."""
         yield from ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class OwnWork(ClientWork):
-    """Built-in training: steps of `client.optimizer` on the client's batches."""
+    """fedsim's built-in local training, which takes steps of `client.optimizer` on the client's batches."""
 
     name: Literal["sgd"] = "sgd"
 

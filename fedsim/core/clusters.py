@@ -22,14 +22,14 @@ from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strat
 
 @dataclass(frozen=True)
 class Question:
-    """A query that a strategy sends to clients before it assigns them to clusters.
+    """A query that a clustered strategy sends to M clients before it assigns them to its k models.
 
     Attributes
     ----------
-    what : `losses` asks for the mean loss of each of the k models on each client's data, (M, k). `deltas` asks for the
-        update that each client would send in this round, (M, s). Long updates are shortened by a seeded projection, and
-        a client that fails returns NaN.
-    clients : (M,) ascending client ids. None queries all N clients, whether they are available or not.
+    kind : `losses` asks for the mean loss of each model on each client's data, (M, k). `deltas` asks for the update
+        that each client would send in this round, one row per client. Long updates are shortened by a seeded
+        projection, and a client that fails returns NaN.
+    clients : (M,) ascending client ids. None queries all clients, whether they are available or not.
     """
 
     what: Literal["losses", "deltas"]
@@ -38,13 +38,13 @@ class Question:
 
 @dataclass(frozen=True)
 class Placement:
-    """An assignment of clients to models.
+    """An assignment of all N clients to the k models of a clustered strategy.
 
     Attributes
     ----------
-    of : (N,) the index of each client's model, from 0.
-    origins : (k,) for each model, the index of the previous round's model that it starts from. A previous model that is
-        not listed is discarded.
+    client_models : (N,) the index of each client's model, from 0.
+    parent_models : (k,) for each model, the index of the previous round's model that it starts from. A previous model
+        that is not listed is discarded.
     """
 
     of: Ids
@@ -53,18 +53,21 @@ class Placement:
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterRule(Strategy, ABC):
-    """Base class of strategies with several server models. Like a `Rule`, it is a pure function of explicit state."""
+    """Base class of clustered strategies, which keep several server models and assign each client to one of them.
+
+    The methods are pure functions of an explicit state, which is saved in checkpoints.
+    """
 
     inner: Any
     """The aggregation rule that updates each model."""
 
     def __post_init__(self) -> None:
-        """Adopt the client weights of the inner rule."""
+        """Copy the `weights` option from the aggregation rule under `inner:`."""
         if getattr(self.inner, "weights", "uniform") != "uniform":
             object.__setattr__(self, "weights", self.inner.weights)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not work with several models."""
+        """Yield (key, message) for options that do not work when the server keeps several models."""
         if not isinstance(self.inner, Rule):
             yield (
                 "inner.name",
@@ -87,13 +90,13 @@ class ClusterRule(Strategy, ABC):
 
     @property
     def rule(self) -> Rule:
-        """The inner aggregation rule."""
-        found: Rule = self.inner
-        return found
+        """The aggregation rule that updates each cluster's model."""
+        inner: Rule = self.inner
+        return inner
 
     @property
     def remembers(self) -> bool:  # type: ignore[override]  # a class variable in the base class
-        """Whether the inner rule stores client updates."""
+        """Whether clients store their last update, as the aggregation rule under `inner:` decides."""
         return self.rule.remembers
 
     @property
@@ -103,7 +106,7 @@ class ClusterRule(Strategy, ABC):
 
     @property
     def starts(self) -> int:
-        """The number of models in round 1. Each has its own initialization."""
+        """The number of server models in round 1. Each model has its own random initialization."""
         return 1
 
     def pace(self, round: int) -> float:
@@ -115,16 +118,16 @@ class ClusterRule(Strategy, ABC):
         """Return the state before round 1, in which all clients are assigned to the first model."""
 
     def asks(self, state: Any, cohort: Cohort) -> Question | None:
-        """Return the query to send to the clients before this round, or None to keep the current assignment."""
+        """Return a query for the clients' losses or updates before this round, or None to keep the clusters."""
         return None
 
     @abstractmethod
     def place(self, state: Any, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Any, Placement | None]:
         """Assign clients to models. Return the next state and the new assignment, or None to keep the current one.
 
-        This is called only after `asks` returned a query. `told` holds the answers, (M, k) or (M, s); see `Question`.
+        This is called only after `build_query` returned a query. `answers` has one row for each queried client.
         """
 
     def tells(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:
-        """Return named arrays for the report's plots."""
+        """Return named arrays that describe the clusters, for the plots of `fedsim report`."""
         return {}

@@ -19,7 +19,22 @@ VALUE_BYTES, INDEX_BYTES = 4, 4
 
 @dataclass(frozen=True, kw_only=True)
 class Codec(ABC):
-    """Base class of compression methods. A subclass has a field `codec: Literal["..."]`, its name in a scenario."""
+    """Base class of codecs, the methods that compress the vectors that clients upload.
+
+    A subclass is a frozen dataclass that implements `compress` and `count_bytes`. A built-in codec also has a field
+    `codec`, its name in a scenario.
+
+    Examples
+    --------
+    >>> class Half(Codec):
+    ...     def code(self, vector, chance):
+    ...         return vector.astype(np.float16).astype(vector.dtype)
+    ...
+    ...     def nbytes(self, size):
+    ...         return 2 * size
+    >>> Half().code(np.array([0.1]), np.random.default_rng(0)).tolist()
+    [0.0999755859375]
+    """
 
     feedback: Literal["none", "ef14", "ef21"] = "none"
     """Error feedback. `none` discards the compression error. `ef14` adds it to the client's next update (Seide et al.
@@ -42,7 +57,7 @@ class Codec(ABC):
         Parameters
         ----------
         vector : (d,) the vector that the client sends.
-        chance : a random generator that is specific to the seed, round, client and vector.
+        generator : a random generator that is specific to the seed, round, client and vector.
 
         Returns
         -------
@@ -58,9 +73,9 @@ class Codec(ABC):
         return False
 
     def variance(self, size: int) -> float | None:
-        """Return the variance bound omega, with E ||C(x) - x||^2 <= omega ||x||^2 for this codec C.
+        """Return a bound omega on the error of this codec C, such that E ||C(x) - x||^2 <= omega ||x||^2.
 
-        An unbiased codec needs it for error feedback.
+        None means that no bound is known. An unbiased codec needs the bound for error feedback.
         """
         return None
 
@@ -75,11 +90,11 @@ class Codec(ABC):
         """Yield (key, message) for invalid or conflicting options."""
         if self.weights is not None and self.feedback != "ef21":
             yield "weights", "is only used with feedback: ef21 (EF21-W); set feedback: ef21, or remove this key"
-        if isinstance(self.weights, tuple) and not all(0 < one < float("inf") for one in self.weights):
-            yield "weights", "must be positive and finite"
+        if isinstance(self.weights, tuple) and not all(0 < weight < float("inf") for weight in self.weights):
+            yield "weights", "every client weight must be positive and finite"
 
     def fits(self, size: int) -> str | None:
-        """Return `key: message` if a vector with `size` entries cannot be compressed, and None otherwise."""
+        """Return an error as `key: message` if a vector with `size` entries cannot be compressed, and None otherwise."""
         return None
 
 
@@ -99,5 +114,5 @@ def count_kept_entries(k: float, size: int) -> int:
 
 
 def check_k_fits_length(k: float, size: int) -> str | None:
-    """Return an error message if `k` exceeds the vector's length, and None otherwise."""
+    """Return an error message if a sparsifier should keep more entries `k` than the vector has; else None."""
     return f"k: must be at most the vector's length, {size}, got {k}" if isinstance(k, int) and k > size else None

@@ -16,7 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, ClassVar, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -37,30 +37,37 @@ Ids = npt.NDArray[np.int64]
 Parameters = npt.NDArray[np.float32]
 MemoryOf = Literal["update", "gradient"]
 RuleState: TypeAlias = Any
-"""The state of a rule or a correction: the value that its `start` returns and its `step` replaces.
+"""The state of an unknown rule or correction: the value that its `start` returns and its `step` replaces."""
 
-Each rule defines its own state type. The alias is `Any`, so that a subclass can annotate its methods with that type.
-"""
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # With the default, a plain `Rule` means `Rule[Any]`. Python's own TypeVar has defaults from 3.13 on.
+    StateT = typing_extensions.TypeVar("StateT", default=Any)
+else:
+    StateT = TypeVar("StateT")
 
 
 class Constant:
-    """Base class of objects that never change during a run. A state may refer to them, but checkpoints omit them."""
+    """Base class of objects that never change during a run, so that checkpoints need not save them."""
 
 
 @dataclass(frozen=True)
 class Population(Constant):
-    """All clients of a run, whether they are available or not.
+    """The sizes, weights and participation probabilities of all N clients of a run, available or not.
 
     Attributes
     ----------
     num_examples : (N,) the number of training examples of each client.
-    weights : (N,) objective weights a_i, summing to 1.
-    probabilities : (N,) marginal participation probabilities p_i in (0, 1], or None if unknown.
-    steps : (N,) the number of local steps K_i that each client takes per round, or None if unknown.
+    weights : (N,) each client's weight in the objective, summing to 1.
+    probabilities : (N,) each client's probability of taking part in a round, in (0, 1], or None if unknown.
+    steps : (N,) the number of local steps that each client takes per round, or None if unknown.
     seed : the run's seed. A rule's random draws must depend only on the seed and the round.
-    coins : True if participation is known to be independent across clients and rounds (Bernoulli sampling).
-    work : the scenario's `client:` section, or None if the local training settings are unknown.
+    has_independent_participation : True if clients take part independently of each other and of earlier rounds.
+    local_training : the scenario's `client:` section, or None if the local training settings are unknown.
 
+    Examples
+    --------
     >>> Population(num_examples=np.array([10, 30]), weights=np.array([0.25, 0.75])).num_clients
     2
     """
@@ -104,12 +111,14 @@ class Cohort:
     Attributes
     ----------
     round : the round number, from 1.
-    clients : (|S|,) ascending client ids. Under a buffered server a client can occur several times. Its updates are
-        then in the order of their arrival, and its h_i is renewed between them.
+    clients : ascending client ids. In buffered asynchronous training, a client can occur several times. Its updates are
+        then in the order of their arrival, and each one replaces the stored update before the next is used.
     statistics : totals over the clients that replied: `clients`, `examples`, `steps`, `loss`, `delta_square`, and any
         that the training method adds. They are available in `step`, but not yet in `ask`.
-    delays : (|S|,) set by a buffered server; read it through `staleness`.
+    delays : each update's staleness in asynchronous training, and None otherwise. Read it through `staleness`.
 
+    Examples
+    --------
     >>> len(Cohort(1, np.array([0, 3])))
     2
     """
@@ -124,7 +133,7 @@ class Cohort:
 
     @property
     def staleness(self) -> Ids:
-        """For each update (|S|,), the server steps since its client received the model; 0 in a synchronous round."""
+        """For each update, the number of server steps since its client received the model; 0 if synchronous."""
         return np.zeros(len(self.clients), np.int64) if self.delays is None else self.delays
 
 
@@ -135,10 +144,15 @@ class Diagnostics:
     Attributes
     ----------
     values : the round's metrics, by their registered names.
-    vectors : named (N,) arrays with one value per client. Two names are special. `weight` is the estimate of 1/p_i used
-        in this round, and is compared with the true p_i if known. `cutoff` marks the clients whose estimate was capped
-        in this round, and is counted. Other arrays are reported unchanged.
+    vectors : named arrays with one value per client. Two names are special. `weight` is the estimated inverse
+        participation probability, which fedsim compares with the true one if known. `cutoff` marks the clients whose
+        estimate was capped in this round, which fedsim counts. Other arrays are reported unchanged.
     heuristics : the options whose assumptions do not hold in this run, so that their values are only heuristic.
+
+    Examples
+    --------
+    >>> Diagnostics({"beta": 0.5}).values
+    {'beta': 0.5}
     """
 
     values: Mapping[str, float] = field(default_factory=dict)
@@ -152,18 +166,22 @@ WEIGHT, CUTOFF = ADDED_UP = ("weight", "cutoff")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Strategy:
+class Strategy(Generic[StateT]):
     """Base class of everything that a scenario's `strategy:` section can select.
 
     Subclass `Rule` for a strategy with a server model, or `PeerRule` for a decentralized one. A built-in strategy has a
-    field `name: Literal["<module>"]`, its name in `strategy: {name: ...}`.
+    field `name`, which selects it in a scenario and equals the name of its module.
+
+    Examples
+    --------
+        strategy: {name: fedavg, weights: examples}
     """
 
     remembers: ClassVar[bool] = False
-    """True if clients store h_i, the last delta that they sent."""
+    """True if each client stores the last update that it sent, so that the rule can use it in later rounds."""
     memory_of: ClassVar[MemoryOf] = "gradient"
-    """The default for `memory.of`, which matters if the learning rate changes. With `update`, h_i is used as it was
-    sent. With `gradient`, it is rescaled to h_i lr_t / lr_i, where lr_i is the rate that produced it.
+    """The default for `memory.of`, which matters if the learning rate changes. With `update`, a stored update is used
+    as it was sent. With `gradient`, it is multiplied by the current learning rate divided by the one that produced it.
     """
     resumable: ClassVar[bool] = True
     """False if the strategy has internal state that cannot be checkpointed. An interrupted run then starts again."""
@@ -181,38 +199,41 @@ class Strategy:
         yield from ()
 
     def needs_probabilities(self) -> bool:
-        """Return whether the participation probabilities p_i must be known before round 1."""
+        """Return whether the clients' participation probabilities must be known before round 1."""
         return False
 
     def needs_coins(self) -> str | None:
         """Return the name of an option that requires clients to participate independently, or None."""
         return None
 
-    def diagnostics(self, state: RuleState, cohort: Cohort) -> Diagnostics:
-        """Return the values to log for a round. Every round must report the same names.
-
-        The engine reads a state only through this method and `memory_mean`.
+    def diagnostics(self, state: StateT, cohort: Cohort) -> Diagnostics:
+        """Return the strategy's own metrics for a round. Every round must report the same names.
 
         Parameters
         ----------
-        state : the state before the round.
+        state : the strategy's state before the round.
         cohort : the round's participants.
         """
         return SILENT
 
-    def memory_mean(self, state: RuleState) -> Vector | None:
-        """Return the running mean H = sum_i a_i h_i (d,) held in the state, or None if the state has none."""
+    def memory_mean(self, state: StateT) -> Vector | None:
+        """Return the weighted mean of all clients' stored updates if the state keeps one, and otherwise None."""
         return None
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerRule(Strategy):
-    """Base class of decentralized strategies: each client keeps its own model and exchanges it with other clients."""
+    """Base class of decentralized strategies: each client keeps its own model and exchanges it with other clients.
+
+    Examples
+    --------
+        strategy: {name: gossip, topology: {kind: ring}}
+    """
 
 
 @dataclass(frozen=True)
 class Setting:
-    """The parts of a scenario against which a correction validates itself: the aggregation rule and three sections."""
+    """The aggregation rule and the scenario sections that a drift correction checks for unsupported settings."""
 
     rule: Rule
     client: LocalWork
@@ -221,22 +242,24 @@ class Setting:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Correction(ClientHalf, ABC):
+class Correction(ClientHalf, ABC, Generic[StateT]):
     """Base class of client drift corrections, selected by `strategy: {correction: {name: ...}}`.
 
-    A rule aggregates the clients' deltas. A correction modifies their gradients during local training, stores what it
-    needs for that, and may adjust the rule's update. The two are independent, so any correction combines with any rule.
+    An aggregation rule combines the clients' updates. A correction modifies their gradients during local training,
+    stores what it needs for that, and may adjust the rule's update. Any correction can be combined with any rule.
 
-    The hooks `begin` and `remember` run on the clients. `start`, `order`, `ask` and `step` run on the server, next to
-    the rule's methods of the same names, and are pure functions of an explicit state. A built-in correction has a field
-    `name: Literal["<module>"]`.
+    `before_training` and `after_training` run on the clients. `start`, `build_instructions`, `ask` and `step` run on
+    the server, and are pure functions of an explicit state. For type checking, give the state's type as in
+    `Correction[MyState]`. A built-in correction has a field `name`, which equals the name of its module.
 
+    Examples
+    --------
     >>> class Proximal(Correction):
     ...     def start(self, params, population):
     ...         return ()
     ...
     ...     def order(self, state, cohort):
-    ...         return Order(pull=0.1)  # Clients add 0.1 (w - x) to every gradient.
+    ...         return Order(pull=0.1)  # Clients add 0.1 * (local - global parameters) to every gradient.
     ...
     ...     def step(self, state, cohort, sums, update):
     ...         return state, update
@@ -254,7 +277,7 @@ class Correction(ClientHalf, ABC):
     """
 
     everybody: ClassVar[str | None] = None
-    """The reason why the model must be the mean over all clients after every round, or None if it need not be."""
+    """The reason why the model must be the mean of all clients after every round, for the error message; or None."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid or conflicting options."""
@@ -264,39 +287,41 @@ class Correction(ClientHalf, ABC):
         """Yield (dotted scenario key, message) for each setting that this correction does not support."""
         yield from ()
 
-    def memory_means(self, state: RuleState) -> Mapping[str, Vector]:
-        """Return the state's running means (d,) of the clients' stored vectors, by name. An audit recomputes them."""
+    def memory_means(self, state: StateT) -> Mapping[str, Vector]:
+        """Return the server's running means of the clients' stored vectors, by name, so that fedsim can verify them."""
         return {}
 
-    def regrouped(self, state: RuleState, audit: Callable[[str, Vector], Vector]) -> RuleState:
-        """Return the state after clients joined or left this model's cluster.
+    def regrouped(self, state: StateT, audit: Callable[[str, Vector], Vector]) -> StateT:
+        """Return the correction's state after clients joined or left this model's cluster in a clustered strategy.
 
-        Override this if the state depends on the set of clients beyond `memory_means`. `audit(name, weights)` returns
-        sum_i weights_i m_i (d,) for the memory `name` and `weights` (N,).
+        fedsim recomputes the means of `get_stored_vector_means` itself. Override this method if anything else in the
+        state depends on the set of clients. `sum_stored(name, weights)` returns the weighted sum of the clients' stored
+        vectors of that name, given one weight per client.
         """
         return state
 
     def exact(self) -> bool:
-        """Return whether quadratic problems reach their optimum under any participation. `fedsim check` tests this."""
+        """Return whether the correction reaches the exact optimum of quadratic problems under any participation.
+
+        `fedsim check` tests this claim.
+        """
         return False
 
     @abstractmethod
-    def start(self, params: Parameters, population: Population) -> RuleState:
-        """Return the state before round 1, given the initial parameters (d,) and all clients."""
+    def start(self, params: Parameters, population: Population) -> StateT:
+        """Return the correction's state before round 1, given the initial model parameters and all clients."""
 
-    def order(self, state: RuleState, cohort: Cohort) -> Order:
+    def order(self, state: StateT, cohort: Cohort) -> Order:
         """Return the data to send to the clients along with the model."""
         return NOTHING
 
-    def ask(self, state: RuleState, cohort: Cohort) -> Mapping[str, Asked]:
-        """Return the sums over the clients that `step` needs, by name, in the same form as `Rule.ask`."""
+    def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, Asked]:
+        """Return the sums of client vectors that `step` needs in this round, as named requests like `LinearSum`."""
         return {}
 
     @abstractmethod
-    def step(
-        self, state: RuleState, cohort: Cohort, sums: Sums, update: Vector | None
-    ) -> tuple[RuleState, Vector | None]:
-        """Update the state, and adjust the rule's update.
+    def step(self, state: StateT, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[StateT, Vector | None]:
+        """Update the correction's state after a round, and adjust the update of the aggregation rule.
 
         Parameters
         ----------
@@ -323,19 +348,21 @@ AnyCorrection = Annotated[
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rule(Strategy, ClientHalf, ABC):
+class Rule(Strategy[StateT], ClientHalf, ABC):
     """Base class of aggregation rules, the strategies with a server model.
 
     A rule is a frozen dataclass whose fields are its options. It implements three pure functions of an explicit state:
     `start` creates the state, `ask` requests weighted sums of the clients' updates, and `step` turns these sums into
-    the model update.
+    the model update. For type checking, give the state's type as in `Rule[MyState]`.
 
     A rule must not modify itself, its arguments or global variables. Its state consists of arrays and numbers, nested
     in dataclasses, tuples or dicts, so that it can be checkpointed.
 
-    Set `remembers = True` to use the clients' stored updates. To change local training, override the client-side hooks
-    of `ClientHalf` (`begin`, `remember`, `memories`), and use `order` to send them data.
+    Set `stores_updates = True` to use the clients' previous updates. To change local training, override the methods of
+    `ClientHooks`, and send them data with `build_instructions`.
 
+    Examples
+    --------
     >>> class Mean(Rule):
     ...     def start(self, params, population):
     ...         return ()
@@ -375,40 +402,40 @@ class Rule(Strategy, ClientHalf, ABC):
 
     @property
     def rule(self) -> Rule:
-        """The rule itself."""
+        """The aggregation rule that updates the server model, which for a `Rule` is the object itself."""
         return self
 
     @property
     def keeps_models(self) -> bool:
-        """Whether each client keeps its own model. Only the clients in `receivers` replace it with the server's."""
+        """Whether each client keeps its own model between rounds, instead of always starting from the server's."""
         return OWN_MODEL in self.memories
 
-    def receivers(self, state: RuleState, round: int) -> Ids:
-        """Return the ascending ids of the clients that store the server's model as their own before a round.
+    def receivers(self, state: StateT, round: int) -> Ids:
+        """Return the ascending ids of the clients that replace their own model with the server's before a round.
 
-        They need not take part in that round. This is called only if `memories` contains `OWN_MODEL`.
+        They need not take part in that round. This is called only if `stored_vectors` contains `OWN_MODEL`.
         """
         return np.zeros(0, np.int64)
 
     def unbiased(self) -> bool:
-        """Return whether the expected update is sum_i a_i delta_i when clients participate independently.
+        """Return whether the expected update equals the full-participation update if clients take part independently.
 
-        `fedsim check` tests this claim by enumerating all cohorts.
+        `fedsim check` tests this claim by enumerating all possible sets of participants.
         """
         return False
 
     def corrected_by(self) -> Correction | None:
         """Return the client drift correction to apply, or None. Override this if the rule has a built-in one."""
-        found: Correction | None = self.correction
-        return found
+        correction: Correction | None = self.correction
+        return correction
 
     def server_rate(self, round: int) -> float:
         """Return the server learning rate of a round, counted from 1."""
         return self.server_lr if self.server_schedule is None else self.server_schedule.rate(self.server_lr, round)
 
     @abstractmethod
-    def start(self, params: Parameters, population: Population) -> RuleState:
-        """Return the state before round 1.
+    def start(self, params: Parameters, population: Population) -> StateT:
+        """Return the aggregation rule's state before round 1.
 
         Parameters
         ----------
@@ -420,13 +447,13 @@ class Rule(Strategy, ClientHalf, ABC):
         ScenarioError : an option is invalid for this population.
         """
 
-    def order(self, state: RuleState, cohort: Cohort) -> Order:
+    def order(self, state: StateT, cohort: Cohort) -> Order:
         """Return the data to send to the clients along with the model. The rule's client-side hooks receive it."""
         return NOTHING
 
     @abstractmethod
-    def ask(self, state: RuleState, cohort: Cohort) -> Mapping[str, Asked]:
-        """Request the sums that `step` needs in this round.
+    def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, Asked]:
+        """Request the sums of client updates from which `step` computes this round's model update.
 
         Parameters
         ----------
@@ -440,7 +467,7 @@ class Rule(Strategy, ClientHalf, ABC):
         """
 
     @abstractmethod
-    def step(self, state: RuleState, cohort: Cohort, sums: Sums) -> tuple[RuleState, Vector | None]:
+    def step(self, state: StateT, cohort: Cohort, sums: Sums) -> tuple[StateT, Vector | None]:
         """Compute the round's model update from the requested sums.
 
         Parameters
@@ -457,10 +484,12 @@ class Rule(Strategy, ClientHalf, ABC):
 
 
 class Process(Protocol):
-    """A participation process: it determines which clients are available in each round.
+    """A participation process, which decides which clients are available in each round.
 
     It is independent of the strategy, so all strategies of a comparison see the same clients.
 
+    Examples
+    --------
     >>> class Alternating:
     ...     num_clients, probabilities = 4, np.full(4, 0.5)
     ...
@@ -479,19 +508,24 @@ class Process(Protocol):
 
     @property
     def probabilities(self) -> Vector | None:
-        """The marginal participation probabilities (N,), or None if they are unknown."""
+        """Each client's probability of taking part in a round, or None if the probabilities are unknown."""
 
 
 @dataclass(frozen=True)
 class World:
-    """The information about a run from which a participation process is built.
+    """The facts about a run that a participation process or a communication graph is built from.
 
     Attributes
     ----------
     seed : the run's seed.
-    num_clients : the number of clients, N.
-    label_counts : returns the (N, C) number of examples per client and label. It is a function so that the data is
-        loaded only if the process needs it.
+    num_clients : the number of clients.
+    label_counts : a function that returns the number of examples per client and label. The data is loaded only if it is
+        called.
+
+    Examples
+    --------
+    >>> World(seed=1, num_clients=100).num_clients
+    100
     """
 
     seed: int

@@ -17,9 +17,17 @@ Answers = npt.NDArray[np.int64] | npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Examples:
-    """Features x (n, *shape) in float32 or int64, and targets y (n, *target_shape) in int64 or float32.
+    """A set of n examples, as arrays of features and targets.
 
-    Labels are targets of shape () in int64.
+    Attributes
+    ----------
+    x : the features (n, *shape), as float32 numbers or int64 token ids.
+    y : the targets (n, *target_shape), as int64 classes or float32 numbers. Class labels have shape (n,).
+
+    Examples
+    --------
+    >>> len(Examples(np.zeros((3, 2), np.float32), np.array([0, 1, 1])))
+    3
     """
 
     x: Inputs
@@ -31,14 +39,19 @@ class Examples:
 
 @dataclass(frozen=True)
 class Targets:
-    """The shape and kind of a dataset's targets.
+    """The shape and type of a dataset's targets, which determine the model's output size and the default loss.
 
     Attributes
     ----------
     shape : the shape of one example's target; () for a label or a number.
-    classes : C, when targets are classes or tokens 0..C-1 (int64); 0 when they are numbers (float32).
-    integers : whether features are integers (tokens).
-    masked : whether some token targets are -100, which counts in no loss and no metric.
+    num_classes : the number of classes or tokens (int64 targets), or 0 for regression (float32 targets).
+    has_integer_inputs : whether the features are integers, such as token ids.
+    has_masked_targets : whether some token targets are -100, which all losses and metrics ignore.
+
+    Examples
+    --------
+    >>> Targets((), 10).numbers, Targets((3,), 0).numbers
+    (False, True)
     """
 
     shape: tuple[int, ...]
@@ -53,12 +66,12 @@ class Targets:
 
     @property
     def size(self) -> int:
-        """The number of elements in one target."""
+        """The number of elements in the target of one example."""
         return prod(self.shape)
 
     @classmethod
     def of(cls, data: ClientData) -> Targets:
-        """Describe the targets of a dataset. Without `target_shape`, each target is a single value."""
+        """Return the shape and type of a dataset's targets. If it has no `target_shape`, each target is one value."""
         features: Any = getattr(data, "input_dtype", np.float32)
         masked = getattr(data, "has_masked_targets", False)
         return cls(getattr(data, "target_shape", ()), data.num_classes, np.dtype(features).kind == "i", masked)
@@ -113,17 +126,18 @@ class ClientData(Protocol):
 
     @property
     def nbytes(self) -> int:
-        """The total size of the arrays held in memory."""
+        """The number of bytes of the dataset that are held in memory."""
 
     def rows(self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]) -> Examples:
-        """Return the examples at `positions` (C, B) of some `clients` (C,), as `Examples` or a tuple (x, y).
+        """Return B examples for each of C clients, as `Examples` or a tuple (x, y).
 
-        x has the shape (C, B, *input_shape) and y has (C, B, *target_shape). Both must be new arrays. A position past
-        the end of a client's examples is padding: return any valid example for it.
+        `clients` (C,) holds the client ids, and `positions` (C, B) the indices into each client's examples. x has the
+        shape (C, B, *input_shape) and y has (C, B, *target_shape). Both must be new arrays. A position past the end of
+        a client's examples is padding: return any valid example for it.
         """
 
     def label_counts(self, clients: npt.NDArray[np.int64] | None = None) -> npt.NDArray[np.int64]:
-        """Return the number of examples per label for all clients (N, C), or only for `clients`.
+        """Return the number of examples per client (rows) and label (columns), for all clients or only for `clients`.
 
-        The shape is (N, 0) if the targets are not labels.
+        The result has no columns if the targets are not labels.
         """

@@ -7,7 +7,16 @@ from dataclasses import dataclass
 
 
 class FedsimError(Exception):
-    """Base class of fedsim's errors. The command line prints the message and exits with `exit_code`."""
+    """Base class of fedsim's errors. The command line prints the message and exits with `exit_code`.
+
+    Examples
+    --------
+    >>> try:
+    ...     raise DiskError("the disk is full")
+    ... except FedsimError as error:
+    ...     print(error, error.exit_code)
+    the disk is full 8
+    """
 
     exit_code = 1
     details = ""
@@ -16,8 +25,16 @@ class FedsimError(Exception):
 
 @dataclass(frozen=True)
 class Problem:
-    """One error in a scenario, with its location, key and message.
+    """One error in a scenario file, with its location, key and message.
 
+    Attributes
+    ----------
+    file, line, column : where the wrong value is written. Lines and columns count from 1.
+    key : the dotted scenario key, or an empty string if the error concerns no single key.
+    message : what is wrong, and how to fix it.
+
+    Examples
+    --------
     >>> print(Problem("s.yaml", 3, 7, "client.lr", "must be at least 0, got -1"))
     s.yaml:3:7: client.lr: must be at least 0, got -1
 
@@ -35,8 +52,8 @@ class Problem:
     message: str
 
     def __str__(self) -> str:
-        place = f"{self.file}:{self.line}:{self.column}" if self.column else self.file
-        text = f"{place}: {self.key}: {self.message}" if self.key else f"{place}: {self.message}"
+        location = f"{self.file}:{self.line}:{self.column}" if self.column else self.file
+        text = f"{location}: {self.key}: {self.message}" if self.key else f"{location}: {self.message}"
         return " ".join(text.splitlines())  # one line, even if the message quotes multiline input
 
 
@@ -46,6 +63,11 @@ class ScenarioError(FedsimError):
     Attributes
     ----------
     problems : every `Problem` found. Empty if the error was created from a plain message.
+
+    Examples
+    --------
+    >>> ScenarioError([Problem("s.yaml", 2, 9, "rounds", "must be at least 1, got 0")]).problems[0].key
+    'rounds'
     """
 
     exit_code = 2
@@ -60,43 +82,71 @@ class InputsChangedError(ScenarioError):
 
 
 class ClientError(FedsimError):
-    """A client raised an error or returned an invalid result, with `on_client_error: fail` (exit code 3)."""
+    """A client raised an error or returned an invalid result, and the scenario has `on_client_error: fail`.
+
+    >>> ClientError.exit_code
+    3
+    """
 
     exit_code = 3
 
 
 class CapacityError(FedsimError):
-    """The run needs more resources than this machine or cluster has (exit code 4)."""
+    """The run needs more memory, CPUs or GPUs than this machine or cluster has.
+
+    >>> CapacityError.exit_code
+    4
+    """
 
     exit_code = 4
 
 
 class ClusterLostError(FedsimError):
-    """The Ray cluster is unreachable, or a worker died and no retries are left (exit code 5)."""
+    """The Ray cluster is unreachable, or a worker died and no retries are left.
+
+    >>> ClusterLostError.exit_code
+    5
+    """
 
     exit_code = 5
 
 
 class NonFiniteError(FedsimError):
-    """A client's update or the global model contains NaN or infinity (exit code 6)."""
+    """A client's update or the global model contains NaN or infinity, usually because training diverged.
+
+    >>> NonFiniteError.exit_code
+    6
+    """
 
     exit_code = 6
 
 
 class NoCheckpointError(FedsimError):
-    """The run cannot be resumed, because it has no valid checkpoint (exit code 7)."""
+    """The run cannot be resumed, because it has no valid checkpoint.
+
+    >>> NoCheckpointError.exit_code
+    7
+    """
 
     exit_code = 7
 
 
 class DiskError(FedsimError):
-    """The disk is full or a folder is not writable (exit code 8)."""
+    """The disk is full or a folder is not writable.
+
+    >>> DiskError.exit_code
+    8
+    """
 
     exit_code = 8
 
 
 class LockedError(FedsimError):
-    """Another process is writing to the same run folder (exit code 10)."""
+    """Another process is writing to the same run folder.
+
+    >>> LockedError.exit_code
+    10
+    """
 
     exit_code = 10
 

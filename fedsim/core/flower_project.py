@@ -27,9 +27,9 @@ class FlowerProject:
     @property
     def module(self) -> Path | None:
         """The file that defines the ClientApp, or None if it does not exist."""
-        place = self.folder.joinpath(*self.client.partition(":")[0].split("."))
-        found = (path for path in (place.with_name(f"{place.name}.py"), place / "__init__.py") if path.is_file())
-        return next(found, None)
+        base = self.folder.joinpath(*self.client.partition(":")[0].split("."))
+        candidates = (path for path in (base.with_name(f"{base.name}.py"), base / "__init__.py") if path.is_file())
+        return next(candidates, None)
 
     def read_sources(self) -> dict[str, Path]:
         """Return the source files that identify the app, keyed by their paths relative to its folder.
@@ -39,26 +39,30 @@ class FlowerProject:
         """
         module = self.client.partition(":")[0]
         packages = [path.parent for path in self.folder.glob("*/__init__.py")]
-        first = self.folder / module.partition(".")[0]
-        packages += [first] if first.is_dir() and first not in packages else []  # a package may lack __init__.py
-        found = [self.folder / PROJECT, *self.folder.glob("*.py")]
-        found += [path for package in packages for path in _python_files(package)]
+        top_package = self.folder / module.partition(".")[0]
+        packages += (
+            [top_package] if top_package.is_dir() and top_package not in packages else []
+        )  # a package may lack __init__.py
+        files = [self.folder / PROJECT, *self.folder.glob("*.py")]
+        files += [path for package in packages for path in _iterate_python_files(package)]
         loader = resolve_name("fedsim.plugins.loader:ModuleFolder")  # by name, because core imports no package above it
-        found += [Path(one.path) for one in loader(str(self.folder)).collect_sources(module).values() if one.path]
-        return {path.relative_to(self.folder).as_posix(): path for path in sorted(found)}
+        files += [
+            Path(source.path) for source in loader(str(self.folder)).collect_sources(module).values() if source.path
+        ]
+        return {path.relative_to(self.folder).as_posix(): path for path in sorted(files)}
 
 
 def find_learning_rate_option(options: Mapping[str, Any]) -> str | None:
-    """Return the name of the app's learning rate option, or None."""
+    """Return the name under which a Flower app's options hold a learning rate, or None if they hold none."""
     return next((name for name in RATES if isinstance(options.get(name), int | float)), None)
 
 
-def _python_files(folder: Path) -> Iterator[Path]:
+def _iterate_python_files(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
         if path.name.startswith(".") or path.name in IGNORED_FOLDERS:
             continue
         if path.is_dir():
-            yield from _python_files(path)
+            yield from _iterate_python_files(path)
         elif path.suffix == ".py":
             yield path
 
@@ -71,20 +75,20 @@ def read_project(folder: Path) -> FlowerProject:
     ValueError : `pyproject.toml` is missing, is unreadable, or names no ClientApp.
     """
     if not (folder / PROJECT).is_file():
-        raise ValueError(f"there is no Flower app in {folder}: no {PROJECT}")
+        raise ValueError(f"there is no Flower app in {folder}, because it has no {PROJECT}; give the app's folder")
     try:
         app = tomllib.loads((folder / PROJECT).read_text(encoding="utf-8"))["tool"]["flwr"]["app"]
         client = str(app["components"]["clientapp"])
     except (KeyError, TypeError) as error:
         raise ValueError(f"{folder / PROJECT} names no ClientApp; set tool.flwr.app.components.clientapp") from error
     except (tomllib.TOMLDecodeError, OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"{folder / PROJECT}: {error}") from error
+        raise ValueError(f"{folder / PROJECT} cannot be read: {error}") from error
     return FlowerProject(folder, client, dict(_flatten_options(app.get("config", {}))))
 
 
-def _flatten_options(options: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Value]]:
+def _flatten_options(options: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Value]]:
     for key, value in options.items():
         if isinstance(value, Mapping):
-            yield from _flatten_options(value, f"{before}{key}.")
+            yield from _flatten_options(value, f"{prefix}{key}.")
         else:
-            yield f"{before}{key}", value
+            yield f"{prefix}{key}", value

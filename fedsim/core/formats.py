@@ -20,7 +20,7 @@ class NewerFormatError(ScenarioError):
 
 @dataclass(frozen=True)
 class VersionedFormat:
-    """A stored format. Its version starts at 1, and each migration raises it by one.
+    """A file format with a version number, and the migrations that upgrade files of older versions.
 
     Attributes
     ----------
@@ -37,32 +37,35 @@ class VersionedFormat:
 
     @property
     def version(self) -> int:
-        """The version that this fedsim writes."""
+        """The format version that this release writes: 1 plus the number of migrations."""
         return len(self.migrations) + 1
 
-    def check(self, found: object, place: object) -> int:
-        """Return the version `found` in the file at `place`, if this fedsim can read it.
+    def check(self, version: object, path: object) -> int:
+        """Check that this release can read the format version of the file at `path`, and return that version.
 
         Raises
         ------
-        NewerFormatError : the version is higher than `version`.
-        ValueError : `found` is not a version number.
+        NewerFormatError : a newer release wrote the file.
+        ValueError : `version` is not a version number.
         """
-        if type(found) is not int or found < 1:
-            raise ValueError(f"{found!r} is not a format version")
-        if found > self.version:
+        if type(version) is not int or version < 1:
+            raise ValueError(f"the file's format version must be a positive integer, got {version!r}")
+        if version > self.version:
             raise NewerFormatError(
-                f"{place}: this {self.name} has format {found}, but this fedsim reads formats up to {self.version}; "
+                f"{path}: this {self.name} has format {version}, but this fedsim reads formats up to {self.version}; "
                 "upgrade fedsim to open it"
             )
-        return found
+        return version
 
-    def upgrade(self, content: Mapping[str, Any], place: object) -> dict[str, Any]:
-        """Return the content of a file in the current version. Content without a version has version 1.
+    def upgrade(self, content: Mapping[str, Any], path: object) -> dict[str, Any]:
+        """Migrate the content of a file to the current format version. Content without a version has version 1.
 
-        Raises the same errors as `check`.
+        Raises
+        ------
+        NewerFormatError : a newer release wrote the file.
+        ValueError : the file's version is not a positive integer.
         """
         upgraded = dict(content)
-        for migrate in self.migrations[self.check(content.get(KEY, 1), place) - 1 :]:
+        for migrate in self.migrations[self.check(content.get(KEY, 1), path) - 1 :]:
             upgraded = migrate(upgraded)
         return upgraded | {KEY: self.version}

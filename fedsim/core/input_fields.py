@@ -1,7 +1,7 @@
-"""Inputs that are a dict of arrays, such as a tokenizer's output.
+"""Describe model inputs that are a dict of arrays, such as a tokenizer's output.
 
-The arrays of an example are stored side by side in one row, so that partitions, batches and hosts handle a single
-array. The row is split again when it reaches the model (`fedsim.models.modules.calling`).
+The arrays of an example are stored side by side in one row, so that partitions, batches and workers handle a single
+array. The row is split again when it reaches the model.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ ATTENTION_MASK = "attention_mask"
 
 @dataclass(frozen=True)
 class InputField:
-    """One array of the dict: its name, the shape of one example, and the dtype that the model receives."""
+    """One named array of a model's dict input, such as `input_ids`, with its shape per example and its dtype."""
 
     name: str
     shape: tuple[int, ...]
@@ -27,7 +27,7 @@ class InputField:
 
 @dataclass(frozen=True)
 class InputFields:
-    """The arrays that make up a row of inputs, in order.
+    """The named arrays of a model's dict input, in the order in which they are packed into one row per example.
 
     Attributes
     ----------
@@ -45,15 +45,15 @@ class InputFields:
 
     @property
     def columns(self) -> dict[str, slice]:
-        """The columns of each array in a row, by name."""
-        found, start = {}, 0
+        """The slice of a packed input row that holds each named array."""
+        slices, start = {}, 0
         for field in self.fields:
-            found[field.name] = slice(start, start + prod(field.shape))
+            slices[field.name] = slice(start, start + prod(field.shape))
             start += prod(field.shape)
-        return found
+        return slices
 
 
 def find_fields(data: object) -> InputFields | None:
     """Return the fields of a dataset whose inputs are a dict of arrays, and None for any other dataset."""
-    found = getattr(data, "input_fields", None)
-    return found if isinstance(found, InputFields) else None
+    fields = getattr(data, "input_fields", None)
+    return fields if isinstance(fields, InputFields) else None

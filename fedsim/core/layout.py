@@ -14,15 +14,23 @@ import numpy.typing as npt
 
 @dataclass(frozen=True)
 class Buffers:
-    """The model buffers that change in training, such as batch norm statistics. They follow the parameters.
+    """The model buffers that change in training, such as batch norm statistics.
+
+    In the model's flat vector, the buffers come after the parameters.
 
     Attributes
     ----------
     names, shapes : the names and shapes of the tensors, in order.
-    itemsizes : bytes per entry of each tensor in the module.
+    itemsizes : the bytes per entry of each tensor in the PyTorch module.
     local : whether each client keeps its own buffers instead of sending them.
     read_only : the number of entries at the end that only the server writes, such as the change of a LoRA base. Clients
         neither send nor keep them. Their itemsize is 0, because the method that writes them counts their traffic.
+
+    Examples
+    --------
+    >>> buffers = Buffers(("bn.running_mean", "bn.running_var"), ((3,), (3,)), (4, 4))
+    >>> buffers.size, buffers.nbytes
+    (6, 24)
     """
 
     names: tuple[str, ...] = ()
@@ -33,37 +41,44 @@ class Buffers:
 
     @property
     def writable(self) -> int:
-        """The number of entries that a client's training may change."""
+        """The number of buffer entries that a client's training may change."""
         return self.size - self.read_only
 
     @property
     def writable_names(self) -> tuple[str, ...]:
-        """The names of the tensors that a client's training may change."""
+        """The names of the buffers that a client's training may change."""
         ends = zip(self.names, accumulate(self.sizes), strict=True)
         return tuple(name for name, end in ends if end <= self.writable)
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
-        """Number of entries of each tensor."""
+        """The number of entries of each buffer."""
         return tuple(prod(shape) for shape in self.shapes)
 
     @cached_property
     def size(self) -> int:
-        """The total number of buffer entries, b."""
+        """The total number of entries in all buffers."""
         return sum(self.sizes)
 
     @cached_property
     def nbytes(self) -> int:
-        """Bytes of buffers transferred per client in each direction."""
-        return 0 if self.local else sum(n * each for n, each in zip(self.sizes, self.itemsizes, strict=True))
+        """The bytes needed to send the buffers to or from one client; 0 if the buffers stay on the clients."""
+        return 0 if self.local else sum(n * itemsize for n, itemsize in zip(self.sizes, self.itemsizes, strict=True))
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The names and shapes of the tensors in a flat vector, in order.
+    """The names and shapes of a model's tensors, in the order in which they are stored in one flat vector.
 
-    A model with buffers is a (d + b,) vector. Aggregation rules see only the first d entries, the trainable parameters.
+    The vector has d trainable parameters, followed by b buffer entries. Aggregation rules see only the parameters.
 
+    Attributes
+    ----------
+    names, shapes : the names and shapes of the trainable parameters.
+    buffers : the model's buffers.
+
+    Examples
+    --------
     >>> layout = Layout(("weight", "bias"), ((2, 3), (2,)))
     >>> layout.size
     8
@@ -77,12 +92,12 @@ class Layout:
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
-        """Number of entries of each tensor."""
+        """The number of entries of each parameter tensor."""
         return tuple(prod(shape) for shape in self.shapes)
 
     @cached_property
     def offsets(self) -> tuple[int, ...]:
-        """The start index of each tensor, followed by the total length."""
+        """The index at which each parameter tensor starts in the flat vector, followed by the number of parameters."""
         return (0, *accumulate(self.sizes))
 
     @cached_property
@@ -92,7 +107,7 @@ class Layout:
 
     @property
     def total(self) -> int:
-        """The length d + b of the whole vector, including buffers."""
+        """The length of the model's flat vector, including parameters and buffers."""
         return self.size + self.buffers.size
 
     @property
@@ -101,7 +116,7 @@ class Layout:
         return 4 * self.size + self.buffers.nbytes
 
     def views(self, flat: npt.NDArray[np.float32]) -> dict[str, npt.NDArray[np.float32]]:
-        """Split the last axis of `flat` (..., d or d + b) into named parameters. The results are views, not copies."""
+        """Split the last axis of flat model vectors into the named parameter tensors, as views without copying."""
         starts = self.offsets
         return {
             name: flat[..., starts[k] : starts[k + 1]].reshape((*flat.shape[:-1], *self.shapes[k]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -29,7 +29,7 @@ METHOD_OPTIONS = ("samples", "epsilon")
 """Options that only one training method accepts."""
 Beta = Annotated[float, Ge(0), Lt(1)]
 TUNED_KERNELS = ("convolution", "tuned_sequential")
-"""The kernels that replace `sequential` for convolutional networks on a CPU. They round differently."""
+"""Faster training implementations for convolutional networks on a CPU. They round differently from `sequential`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +39,10 @@ class LocalWork:
     Set either `local_steps` or `local_epochs`; the default is one epoch. With `local_epochs`, the examples are
     reshuffled for every epoch, and the last batch may be smaller. With `local_steps`, they are reshuffled whenever all
     have been used.
+
+    Examples
+    --------
+        client: {local_steps: 5, batch_size: 32, lr: 0.1}
     """
 
     local_steps: Annotated[int, Ge(1)] | None = None
@@ -147,33 +151,29 @@ class LocalWork:
                 if getattr(self, key):
                     yield key, "only applies to a Flower app; set client.app, or remove this key"
         elif not isinstance(self.work, OwnWork):
-            yield "work", "give client.work or client.app, not both"
-        given = {f.name: getattr(self, f.name) for f in fields(self) if f.default is not MISSING}
-        held = {f.name: f.default for f in fields(self)}
-        for key in (
-            () if isinstance(self.work, OwnWork) and self.app is None else (*STEP, *(BATCHES if self.app else ()))
-        ):
-            if given[key] != held[key]:
+            yield "work", "client.work and client.app both define the local training; remove one of them"
+        for key in () if self.ours else (*STEP, *(BATCHES if self.app else ())):
+            if getattr(self, key) != getattr(LocalWork, key):
                 custom = "is not used by client.work, which has its own training step; remove this key"
                 for_app = "does not apply to a Flower app, which has its own options; set them in client.run_config"
                 yield key, for_app if self.app else custom
         for key in METHOD_OPTIONS:
-            if given[key] is not None and key not in self.work.takes:
-                methods = " or ".join(w for w, one in catalogue().items() if key in one.takes)
+            if getattr(self, key) is not None and key not in self.work.takes:
+                methods = " or ".join(name for name, method in catalogue().items() if key in method.takes)
                 yield key, f"only applies to client.work: {methods}; select that method, or remove this key"
         if not isinstance(self.work, OwnWork):
             yield from self.work.problems_in(self)
         if self.local_steps is not None and self.local_epochs is not None:
             yield "local_epochs", "give local_steps or local_epochs, not both"
         if self.rate_by_step and not self.ours:
-            yield "schedule.by", "a schedule by step needs fedsim's built-in training; use by: round"
+            yield "schedule.by", "a per-step learning rate schedule needs built-in training; set `by: round`"
         if self.schedule is not None and self.lr_decay != 1.0:
-            yield "schedule", "give lr_decay or a schedule, not both"
+            yield "schedule", "client.lr_decay and client.schedule both change the learning rate; remove one of them"
         if len(set(self.augment)) < len(self.augment):
             yield "augment", f"list each augmentation only once, got {', '.join(self.augment)}"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the Flower app is missing or the options do not match it."""
+        """Yield (key, message) if the Flower app in `client.app` is missing or does not accept the given options."""
         if self.app is None:
             return
         try:
@@ -184,17 +184,18 @@ class LocalWork:
         if project.module is None:
             module = project.client.partition(":")[0]
             yield "app", f"the ClientApp's module {module} was not found in {project.folder}"
+        options = ", ".join(project.options) or "none"
         for key in self.run_config:
             if key not in project.options:
-                yield f"run_config.{key}", f"the app has no such option; it has {', '.join(project.options) or 'none'}"
+                yield f"run_config.{key}", f"the Flower app has no such option; it has {options}"
         rate = find_learning_rate_option({**project.options, **self.run_config})
-        own = "train_config.lr" if "lr" in self.train_config else rate and f"run_config.{rate}"
-        for f in fields(self) if own else ():
+        lr_key = "train_config.lr" if "lr" in self.train_config else rate and f"run_config.{rate}"
+        for f in fields(self) if lr_key else ():
             if f.name in ("lr", "lr_decay", "schedule") and getattr(self, f.name) != f.default:
-                yield f.name, f"the app has its own learning rate; set client.{own} instead"
+                yield f.name, f"the Flower app has its own learning rate; set client.{lr_key} instead"
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
-        """Return the Flower app's source files, which are part of the run's identity."""
+        """Return the source files of the Flower app in `client.app`, which are hashed to identify the run."""
         return {} if self.app is None else {"app": read_project(place_of(self.app, folder)).read_sources()}
 
     @property
@@ -204,12 +205,15 @@ class LocalWork:
 
     @property
     def step_examples(self) -> int:
-        """The number of examples in a full local step."""
+        """The number of examples in one full local step: the batch size times the number of accumulated batches."""
         return self.batch_size * self.accumulate
 
     @property
     def memory_option(self) -> str | None:
-        """The first option that is set to save memory, or None. Clients then train one at a time."""
+        """The name of a memory-saving option that is set, such as `accumulate`, or None.
+
+        With such an option, clients train one at a time.
+        """
         keys = {"precision": "float32", "accumulate": 1, "gradient_checkpointing": False}
         return next((key for key, default in keys.items() if getattr(self, key) != default), None)
 
@@ -222,8 +226,8 @@ class LocalWork:
         if self.local_steps is not None:
             return np.full(len(counts), self.local_steps, np.int64)
         # A client with less than a full batch takes one step, and a client without examples takes none.
-        whole = np.maximum(counts // self.step_examples, np.minimum(counts, 1))
-        return (self.epochs or 1) * (whole if self.drop_last else -(-counts // self.step_examples))
+        full_batches = np.maximum(counts // self.step_examples, np.minimum(counts, 1))
+        return (self.epochs or 1) * (full_batches if self.drop_last else -(-counts // self.step_examples))
 
     def rate(self, round: int, step: int = 1) -> float:
         """Return the learning rate of a local step in a round, both counted from 1.
@@ -242,7 +246,7 @@ class LocalWork:
 
     @property
     def constant_rate(self) -> bool:
-        """Whether all rounds have the same learning rates."""
+        """Whether the clients' learning rate is the same in every round. It may still change within a round."""
         if self.schedule is None:
             return self.lr_decay == 1.0 or self.lr == 0.0
         return self.schedule.by == "step" or self.schedule.kind == "constant"

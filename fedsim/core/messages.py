@@ -1,4 +1,4 @@
-"""The messages between the engine and the nodes: one task and one reply per node and round."""
+"""The messages between the server and the nodes (groups of clients): one task and one reply per node and round."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BUFFERS = "model.buffers"
 """The reserved name of the sum of the clients' buffers (b,), which is requested along with the rule's sums."""
 
 CARRY = "model.lora.carry"
-"""The reserved name of the per-client factors in an `Order` that rescale the paused entries of stored updates."""
+"""The reserved name of per-client factors that rescale the LoRA entries of stored updates not trained in a round."""
 
 PAYLOAD = "payload_bytes"
 """The statistic that counts uploaded bytes when clients do not send full model-sized vectors."""
@@ -32,6 +32,11 @@ class Failure:
     client : the client's id.
     kind : `raised`, `non-finite`, `shape`, `timeout`, `host`, `crash` or `message_loss`.
     text : the error message.
+
+    Examples
+    --------
+    >>> Failure(client=3, kind="timeout", text="took longer than 5 s").kind
+    'timeout'
     """
 
     client: int
@@ -46,12 +51,15 @@ LAST_OF_ONE = (
 
 
 class Assignment(NamedTuple):
-    """One client's training job under a buffered asynchronous server, as it is sent to the client's node.
+    """One client's training job in buffered asynchronous training, as it is sent to the worker.
 
     Attributes
     ----------
-    number, client, version, repeat : see `fedsim.participation.buffered.jobs.Job`.
-    slot : where the node keeps the update from its training until its arrival; -1 if it trains when it arrives.
+    number : the job's number.
+    client : the client's id.
+    version : the version of the global model that the client starts from.
+    repeat : how many earlier jobs of this client started from the same version.
+    slot : where the worker keeps the update until it arrives at the server; -1 if it is trained on arrival.
     """
 
     number: int
@@ -68,9 +76,10 @@ class BufferedWork:
     Attributes
     ----------
     arrivals : the job of each of the task's clients.
-    ahead : the jobs to train first and store in their slots, in ascending order of clients. They may arrive later.
-    models : the parameters (d + b,) of the versions that jobs train from now.
-    orders : what the strategy sent along with these versions, if anything. The task's order has the numbers per client.
+    early_jobs : jobs to train now and keep on the worker, in ascending order of clients. They may arrive later.
+    models : the flat model vectors that these jobs start from, by version.
+    instructions : what the strategy sent along with each version, if anything. Per-client numbers are in the task's own
+        instructions.
     """
 
     arrivals: tuple[Assignment, ...]
@@ -81,23 +90,29 @@ class BufferedWork:
 
 @dataclass(frozen=True)
 class Task:
-    """One node's work in one round.
+    """The work that the server sends to one node (a group of clients) in one round.
 
     Attributes
     ----------
     round : the round number, from 1.
-    params : (d + b,) the global model.
+    params : the global model as a flat vector, including buffers.
     clients : the ascending ids of the node's participants.
     sums : the sums to compute, by name.
-    remember : whether each client stores its delta as h_i after the round.
+    store_updates : whether each client stores its update after the round.
     attempt : how many times this task was sent before.
-    struck : clients that crashed their worker earlier in this round. They are reported as failed and not trained.
-    order : the data that the strategy sends along with the model.
-    everyone : the ascending ids of all the node's clients. Set only if a sum covers all stored updates.
-    buffered : the jobs and model versions of a buffered server's step. `params` is then empty, and `clients` can
-        repeat.
+    crashed : clients that crashed their worker earlier in this round. They are reported as failed and not trained.
+    instructions : the data that the strategy sends along with the model.
+    all_clients : the ascending ids of all the node's clients. Set only if a sum covers all stored updates.
+    buffered : the jobs and model versions of an asynchronous step. `params` is then empty, and `clients` can repeat.
     receivers : the ascending ids of the node's clients that store `params` as their own model before the round.
     offline : the ascending ids of the node's absent clients, if these train too. They send nothing.
+
+    Examples
+    --------
+    >>> from fedsim.core import LinearSum
+    >>> task = Task(1, np.zeros(10, np.float32), np.array([0, 4]), {"update": LinearSum(np.ones(2))})
+    >>> task.trainees.tolist()
+    [0, 4]
     """
 
     round: int
@@ -110,6 +125,8 @@ class Task:
     order: Order = NOTHING
     everyone: Ids | None = None
     buffered: BufferedWork | None = None
+    receivers: Ids | None = None
+    offline: Ids | None = None
 
     @property
     def trainees(self) -> Ids:
@@ -118,13 +135,10 @@ class Task:
             return self.clients
         return np.union1d(self.clients, [job.client for job in self.buffered.ahead]).astype(np.int64)
 
-    receivers: Ids | None = None
-    offline: Ids | None = None
-
 
 @dataclass(frozen=True)
 class Reply:
-    """One node's result in one round.
+    """The result that one node (a group of clients) returns to the server in one round.
 
     Attributes
     ----------
@@ -134,10 +148,15 @@ class Reply:
     statistics : counts, sums and sums of squares, which can be added across nodes.
     failures : the clients that failed.
     seconds : the node's wall-clock time in each phase.
-    scalars : for each of `clients`, the decoded (n,) float32 scalars that it sent instead of a vector. Empty if clients
-        send vectors.
-    jobs : under a buffered server, the number of the job of each of `clients`, which are then in no fixed order.
+    scalars : for each of `clients`, the decoded float32 scalars that it sent instead of a vector. Empty if clients send
+        vectors.
+    jobs : in asynchronous training, the job number of each of `clients`, which are then in no fixed order.
     postponed : the jobs that failed when they were trained ahead of their arrival. They have no stored update.
+
+    Examples
+    --------
+    >>> Reply(node=0, round=1, clients=np.array([0, 4]), sums={"update": np.zeros(10)}).failures
+    ()
     """
 
     node: int

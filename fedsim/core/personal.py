@@ -5,10 +5,10 @@ A method can use two mechanisms, alone or together:
 - *Private parameters.* Some tensors of the model stay with each client. The strategy sees only the shared ones.
 - *Client state.* Each client keeps named vectors, such as a second model.
 
-Both are created when a client first trains, start from the run's initial parameters, do not change while the client is
-absent, and are never sent. Arrays have one row for each of the C clients of a lane, and d is the number of trainable
-parameters of the whole model. Custom methods receive NumPy arrays. On a GPU, built-in methods receive device arrays
-with the same interface.
+Both are created from the run's initial parameters when a client first trains. They do not change while the client is
+absent, and are never sent. Arrays have one row for each of the C clients that train together (a lane), and d is the
+number of trainable parameters of the whole model. Custom methods receive NumPy arrays. On a GPU, built-in methods
+receive device arrays with the same interface.
 """
 
 from __future__ import annotations
@@ -26,13 +26,18 @@ from fedsim.core.local_work import Counts, LocalWork
 
 @dataclass(frozen=True)
 class ModelParts:
-    """The names of a model's trainable parameters and buffers, and of the parts that methods select by default.
+    """The names of a model's tensors, from which a personalization method selects those that stay on the clients.
 
     Attributes
     ----------
-    names : all tensors.
+    names : all trainable parameters and buffers.
     head : the tensors of the last layer.
     normalization : the tensors of the normalization layers.
+
+    Examples
+    --------
+    >>> ModelParts(names=("conv.weight", "fc.weight"), head=("fc.weight",), normalization=()).head
+    ('fc.weight',)
     """
 
     names: tuple[str, ...]
@@ -41,7 +46,15 @@ class ModelParts:
 
 
 class PersonalLane(Protocol):
-    """The clients that train together in one round. `PersonalMethod.train` receives one."""
+    """A batch of clients that train together, with the training operations that a personalization method can use.
+
+    Examples
+    --------
+    >>> class HeadThenBody(PersonalMethod):
+    ...     def train(self, lane):
+    ...         lane.train("private", epochs=2)
+    ...         lane.train("shared", epochs=1)
+    """
 
     round: int
     """The round, from 1."""
@@ -50,7 +63,7 @@ class PersonalLane(Protocol):
 
     @property
     def params(self) -> Rows:
-        """The clients' current parameters (C, d), read-only: at first the server's shared tensors and their own."""
+        """The clients' current parameters (C, d), read-only. They start as the global model plus private tensors."""
 
     def train(
         self,
@@ -61,7 +74,7 @@ class PersonalLane(Protocol):
         batches: str | None = None,
         on_step: StepHook | None = None,
     ) -> None:
-        """Train `params` as the `client:` section says. The total change of the shared tensors is sent to the server.
+        """Train the clients' models with the `client:` settings. The change of the shared tensors goes to the server.
 
         Parameters
         ----------
@@ -81,10 +94,10 @@ class PersonalLane(Protocol):
         steps: int | None = None,
         batches: str | None = "copy",
     ) -> Rows:
-        """Train a second model from `start` (C, d) and return it. Nothing of it is sent.
+        """Train a second, personal model for each client from `start` (C, d), and return it without sending it.
 
-        proximal_mu * (v - anchor) is added to every gradient. The strategy's drift correction and proximal term do not
-        apply. The other parameters are those of `train`.
+        proximal_mu * (parameters - anchor) is added to every gradient. The strategy's drift correction and proximal
+        term do not apply. `epochs`, `steps` and `batches` have the same meaning as in `train`.
         """
 
 
@@ -92,8 +105,10 @@ class PersonalLane(Protocol):
 class PersonalMethod:
     """Base class of personalization methods. By default all tensors are shared and clients train as usual.
 
-    The object is sent to the hosts, so it must be a frozen dataclass of options, without other state.
+    The object is sent to the workers, so it must be a frozen dataclass of options, without other state.
 
+    Examples
+    --------
     >>> @dataclass(frozen=True, kw_only=True)
     ... class PrivateBiases(PersonalMethod):
     ...     def select_private(self, model):
@@ -123,15 +138,15 @@ class PersonalMethod:
 
     @property
     def changes_training(self) -> bool:
-        """Whether the method needs control over the local steps, which custom local training does not give."""
+        """Whether the method changes the local steps, so that it cannot be combined with custom local training."""
         return self.freezes or type(self).train is not PersonalMethod.train
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
+        """Yield (key, message) for invalid or conflicting options."""
         yield from ()
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return the names of the tensors that are private by default; see `patterns_replace_default`."""
+        """Return the names of the tensors that stay on each client by default, instead of being sent to the server."""
         return ()
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
@@ -139,15 +154,21 @@ class PersonalMethod:
         return {}
 
     def train(self, lane: PersonalLane) -> None:
-        """Run one round of local training."""
+        """Run one round of local training for a batch of clients. Override this to change the training procedure."""
         lane.train()
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
-        """Return how many batch gradients clients with `counts` (N,) examples compute in a round, for the clock."""
+        """Return how many batch gradients each client computes per round, which determines its simulated time.
+
+        `counts` holds each client's number of examples.
+        """
         return work.steps(counts)
 
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return the parameters (C, d) to evaluate. `params` holds the server's shared tensors and the private ones."""
+        """Return each client's personalized parameters (C, d) for evaluation.
+
+        `params` holds the server's shared tensors together with each client's private tensors.
+        """
         return params
 
 

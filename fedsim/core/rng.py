@@ -1,11 +1,11 @@
-"""Keyed randomness: every draw is a function of (seed, purpose, round, client).
+"""Reproducible random numbers: every draw is a function of (seed, purpose, round, client).
 
 There are three vectorized tools, none of which has global state:
 
-- `stream` returns one Philox generator per (seed, purpose, round). Entry i of a drawn vector belongs to client i, so
-  adding a client does not change the other clients' draws.
-- `bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j) depends
-  only on the key, i and j, so any subset of clients can be drawn on its own.
+- `create_generator` returns one Philox generator per (seed, purpose, round). Entry i of a drawn vector belongs to
+  client i, so adding a client does not change the other clients' draws.
+- `draw_bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j)
+  depends only on the key, i and j, so any subset of clients can be drawn on its own.
 - `draw_round_uniforms` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first
   32 bits decide all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact, and takes
   half the time of drawing doubles.
@@ -43,7 +43,7 @@ def digest(seed: int, purpose: str, *numbers: int) -> int:
 
 
 def digest_rounds(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
-    """Return the `digest` of one round, or the keys (2, C, 1) for C rows that each have a round of their own.
+    """Return the random key for one round, or an array (2, C, 1) of keys for C clients in different rounds.
 
     >>> rows = np.arange(2)[:, None]
     >>> bool(bits(digest_rounds(1, "a", np.array([3, 4])), rows)[1] == bits(digest(1, "a", 4), rows)[1])
@@ -91,9 +91,9 @@ def _mix_bits(z: U64) -> U64:
 
 
 def bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
-    """Return 64 hashed bits for each element of the broadcast `coordinates` (non-negative integers).
+    """Return 64 random bits for each element of the broadcast `coordinates` (non-negative integers).
 
-    `key` is what `digest` returns. The result at (i, j, ...) depends on nothing but key, i, j, ...
+    `key` comes from `derive_key`. The result at (i, j, ...) depends only on the key and on i, j, ...
     """
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
     state: Any
@@ -109,13 +109,13 @@ def bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
 
 
 def uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
-    """Return numbers uniform on [0, 1), 53 bits each, one for each element of the broadcast coordinates."""
-    # as many bits as float64 holds exactly
+    """Return a reproducible uniform random number in [0, 1) for each element of the broadcast `coordinates`."""
+    # Keep 53 bits, as many as float64 holds exactly.
     return (bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
 def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
-    """Return `uniforms(key, rows[:, None], columns)`, computed on the device of `columns`, which may be a GPU.
+    """Return a matrix of reproducible uniform random numbers, computed on the device of `columns` (CPU or GPU).
 
     PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
     arithmetic shift into a logical one.
@@ -125,8 +125,8 @@ def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.
     True
     """
 
-    def shifted(z: npt.NDArray[np.int64], places: int) -> npt.NDArray[np.int64]:
-        return (z >> places) & ((1 << (64 - places)) - 1)
+    def shifted(z: npt.NDArray[np.int64], count: int) -> npt.NDArray[np.int64]:
+        return (z >> count) & ((1 << (64 - count)) - 1)
 
     high, golden, first, second = np.array([key >> 64, _GOLDEN, _MIX_1, _MIX_2], np.uint64).view(np.int64)
     z = bits(key, rows[:, None]).view(np.int64) + golden * (columns + high)
@@ -138,11 +138,11 @@ def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.
 def permutations(
     key: Key, clients: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], epoch: int | npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:
-    """Return one keyed permutation per client, independent of the other clients in the call.
+    """Return a reproducible random order of each client's examples, independent of the other clients in the call.
 
     Parameters
     ----------
-    key : the result of `digest` or `digest_rounds`.
+    key : the result of `derive_key` or `derive_round_keys`.
     clients : (C,) client ids.
     counts : (C,) the length of each client's permutation.
     epoch : one epoch for all clients, or one per client (C,).
@@ -152,11 +152,11 @@ def permutations(
     A (C, max(counts)) array. Row i is a permutation of 0..counts[i]-1, followed by the remaining indices as padding.
     """
     width = int(counts.max(initial=0))
-    places = np.arange(width, dtype=np.int64)
+    indices = np.arange(width, dtype=np.int64)
     # Use 63 bits, so that the largest value is free for the padding, which must sort last.
-    order = bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), places[None, :]) >> np.uint64(1)
+    order = bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), indices[None, :]) >> np.uint64(1)
     if (counts != width).any():
-        order[places[None, :] >= counts[:, None]] = np.uint64(0xFFFFFFFFFFFFFFFF)
+        order[indices[None, :] >= counts[:, None]] = np.uint64(0xFFFFFFFFFFFFFFFF)
     return np.argsort(order, axis=1, kind="stable").astype(np.int64, copy=False)
 
 
@@ -165,9 +165,9 @@ _TWO_32 = float(2**32)
 
 @dataclass(frozen=True, eq=False)
 class BernoulliThresholds:
-    """Probabilities, (N,) or scalar, converted to thresholds that 32 random bits are compared with.
+    """Probabilities converted to integer thresholds, so that a Bernoulli draw usually needs only 32 random bits.
 
-    A probability is p = (whole + rest) / 2**32, with 0 <= rest <= 1.
+    A probability is p = (whole + rest) / 2**32, with 0 <= rest <= 1. There is one threshold, or one per client.
     """
 
     whole: npt.NDArray[np.uint32]
@@ -183,27 +183,27 @@ class BernoulliThresholds:
 
 @dataclass(frozen=True, eq=False)
 class RoundUniforms:
-    """One uniform number per client for one round. It can be compared with several sets of probabilities."""
+    """One uniform random number per client for one round, from which Bernoulli participation is decided."""
 
     key: tuple[int, str, int]
     bits: npt.NDArray[np.uint32]
 
     def below(self, chances: BernoulliThresholds) -> Mask:
-        """Return an (N,) mask of the clients whose number is below their probability."""
-        heads: Mask = self.bits < chances.whole
-        close = np.flatnonzero(self.bits == chances.whole)
-        if close.size:
+        """Return a mask of the clients whose random number is below their probability: one Bernoulli draw each."""
+        mask: Mask = self.bits < chances.whole
+        ties = np.flatnonzero(self.bits == chances.whole)
+        if ties.size:
             seed, purpose, round = self.key
-            heads[close] = (
-                uniforms(digest(seed, f"{purpose}.close", round), close)
-                < np.broadcast_to(chances.rest, self.bits.shape)[close]
+            mask[ties] = (
+                uniforms(digest(seed, f"{purpose}.close", round), ties)
+                < np.broadcast_to(chances.rest, self.bits.shape)[ties]
             )
-        return heads
+        return mask
 
 
 @lru_cache(maxsize=1)  # batched runs with the same seed make the same call in a row
 def draw_round_uniforms(seed: int, purpose: str, round: int, size: int) -> RoundUniforms:
-    """Draw a round's uniform numbers for `size` clients. A client's number does not depend on `size`."""
+    """Draw one uniform random number for each of `size` clients in a round. The numbers do not depend on `size`."""
     raw = stream(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
     # Each 64-bit word gives two draws. The byte order is fixed, so that all platforms agree.
     return RoundUniforms((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])

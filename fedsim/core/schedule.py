@@ -12,7 +12,12 @@ from fedsim.core.config.tagged import OneOf
 
 @dataclass(frozen=True, kw_only=True)
 class Schedule(ABC):
-    """Base class of learning rate schedules. A subclass has a field `kind: Literal["..."]`, its name in a scenario."""
+    """Base class of learning rate schedules. The field `kind` is the name that selects a subclass in a scenario.
+
+    Examples
+    --------
+        client: {lr: 0.1, schedule: {kind: cosine, rounds: 100}}
+    """
 
     kind: str
     """The name of the schedule."""
@@ -21,7 +26,7 @@ class Schedule(ABC):
 
     @abstractmethod
     def rate(self, first: float, count: int) -> float:
-        """Return the learning rate at round or step `count` (from 1), given the initial rate `first`."""
+        """Return the learning rate in round or step number `count` (from 1), given the initial learning rate."""
 
 
 AnySchedule = Annotated[Schedule, OneOf("kind", lazy_catalogue("fedsim.optimizers.schedules", "kind"))]

@@ -1,4 +1,4 @@
-"""Parameter segments: which tensors of a model are shared with the server, private to a client, or frozen."""
+"""Divide a model's tensors into those that are shared with the server, private to a client, or frozen."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ Role = Literal["shared", "private", "frozen"]
 
 
 class _Range(NamedTuple):
-    """Adjacent entries with one role: their place in the whole vector, and in the vector of that role."""
+    """A run of adjacent entries with the same role: its slice of the full model, and of the vector for that role."""
 
     whole: slice
     part: slice
 
 
-def _gather(rows: Rows, places: list[slice]) -> Rows:
-    if len(places) > 1:
-        return np.concatenate([rows[..., place] for place in places], axis=rows.ndim - 1)
-    return rows[..., places[0] if places else slice(0)]
+def _gather(rows: Rows, slices: list[slice]) -> Rows:
+    if len(slices) > 1:
+        return np.concatenate([rows[..., columns] for columns in slices], axis=rows.ndim - 1)
+    return rows[..., slices[0] if slices else slice(0)]
 
 
 @dataclass(frozen=True)
 class Segments:
-    """The role of each tensor of a model.
+    """The role of each tensor of a model: shared with the server, private to each client, or frozen.
 
     - *Shared* tensors form the server's model. Strategies, codecs and privacy noise see only these.
     - *Private* tensors stay with each client.
     - *Frozen* tensors keep their initial values during federated training, and are neither sent nor stored. Parameters
       that do not require grad are frozen for good, and are not part of any layout.
 
-    The tensors of one role form a flat vector of their own: parameters first, then buffers, in the order of `whole`.
+    The tensors of one role form a flat vector of their own: parameters first, then buffers, in the model's order.
 
     >>> segments = Segments(Layout(("body", "head"), ((2,), (1,))), private_names=frozenset({"head"}))
     >>> segments.shared.names, segments.take(np.array([1.0, 2.0, 3.0]), "private").tolist()
@@ -49,73 +49,73 @@ class Segments:
 
     @cached_property
     def shared(self) -> Layout:
-        """The layout of the server's model."""
-        return self._select("shared")
+        """The names and shapes of the tensors that the server aggregates."""
+        return self._build_layout("shared")
 
     @cached_property
     def private(self) -> Layout:
-        """The layout of a client's private tensors."""
-        return self._select("private")
+        """The names and shapes of the tensors that stay on each client."""
+        return self._build_layout("private")
 
     @property
     def all_shared(self) -> bool:
-        """Whether the server's model is the whole model."""
+        """Whether all tensors are sent to the server, so that none is private or frozen."""
         return not (self.private_names or self.frozen_names)
 
     def get_role(self, name: str) -> Role:
-        """Return the role of a parameter or buffer."""
+        """Return whether a named parameter or buffer is `shared`, `private` or `frozen`."""
         return "frozen" if name in self.frozen_names else "private" if name in self.private_names else "shared"
 
     def find_indices(self, *roles: Role) -> frozenset[int]:
-        """Return the indices in `whole.names` of the parameters that have one of the roles."""
+        """Return the indices of the parameter tensors that have any of the given roles, such as `private`."""
         return frozenset[int]().union(*(self._indices[role] for role in roles))
 
     def take(self, whole: Rows, role: Role) -> Rows:
-        """Return the entries of one role from whole vectors (..., d or d + b). The result may be a view."""
-        return _gather(whole, [one.whole for one in self._ranges[role] if one.whole.start < whole.shape[-1]])
+        """Extract the shared, private or frozen entries from flat vectors of the full model. This may return a view."""
+        return _gather(whole, [span.whole for span in self._ranges[role] if span.whole.start < whole.shape[-1]])
 
     def take_buffers(self, buffers: Rows, role: Role) -> Rows:
-        """Return the entries of one role from the buffers (..., b) of whole models. The result may be a view."""
+        """Extract the shared, private or frozen entries from flat vectors of all buffers. This may return a view."""
         size = self.whole.size
-        places = [one.whole for one in self._ranges[role] if one.whole.start >= size]
-        return _gather(buffers, [slice(place.start - size, place.stop - size) for place in places])
+        slices = [span.whole for span in self._ranges[role] if span.whole.start >= size]
+        return _gather(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
 
     def put(self, whole: Rows, role: Role, part: Rows) -> None:
-        """Write the entries of one role into whole vectors (..., d or d + b); the inverse of `take`."""
-        for one in self._ranges[role]:
-            if one.whole.start < whole.shape[-1]:
-                whole[..., one.whole] = part[..., one.part]
+        """Write the shared, private or frozen entries `part` into flat vectors of the full model, in place."""
+        for span in self._ranges[role]:
+            if span.whole.start < whole.shape[-1]:
+                whole[..., span.whole] = part[..., span.part]
 
     @cached_property
     def _indices(self) -> dict[Role, list[int]]:
         roles = [self.get_role(name) for name in self.whole.names]
-        return {role: [k for k, one in enumerate(roles) if one == role] for role in get_args(Role)}
+        return {role: [k for k, tensor_role in enumerate(roles) if tensor_role == role] for role in get_args(Role)}
 
     @cached_property
     def _ranges(self) -> dict[Role, list[_Range]]:
-        found: dict[Role, list[_Range]] = {"shared": [], "private": [], "frozen": []}
+        by_role: dict[Role, list[_Range]] = {"shared": [], "private": [], "frozen": []}
         layout, first = self.whole, 0
         for name, size in zip(layout.names + layout.buffers.names, layout.sizes + layout.buffers.sizes, strict=True):
-            ranges = found[self.get_role(name)]
+            ranges = by_role[self.get_role(name)]
             end = ranges[-1].part.stop if ranges else 0
             # No range spans parameters and buffers, so that vectors without buffers can be split too.
             joins = ranges and ranges[-1].whole.stop == first and first != layout.size
             before = ranges.pop() if joins else _Range(slice(first, first), slice(end, end))
             ranges.append(_Range(slice(before.whole.start, first + size), slice(before.part.start, end + size)))
             first += size
-        return found
+        return by_role
 
-    def _select(self, role: Role) -> Layout:
+    def _build_layout(self, role: Role) -> Layout:
         layout, buffers = self.whole, self.whole.buffers
-        kept = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
-        chosen = self._indices[role]
+        buffer_indices = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
+        indices = self._indices[role]
         return Layout(
-            tuple(layout.names[k] for k in chosen),
-            tuple(layout.shapes[k] for k in chosen),
+            tuple(layout.names[k] for k in indices),
+            tuple(layout.shapes[k] for k in indices),
             Buffers(
-                tuple(buffers.names[k] for k in kept),
-                tuple(buffers.shapes[k] for k in kept),
-                tuple(buffers.itemsizes[k] for k in kept),
+                tuple(buffers.names[k] for k in buffer_indices),
+                tuple(buffers.shapes[k] for k in buffer_indices),
+                tuple(buffers.itemsizes[k] for k in buffer_indices),
                 buffers.local,
                 buffers.read_only if role == "shared" else 0,
             ),

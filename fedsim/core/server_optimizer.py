@@ -19,14 +19,19 @@ Parameters = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Server:
-    """What a server optimizer may know before a step: the round, the parameters and the learning rate.
+    """The information that a server optimizer receives for one step.
 
     Attributes
     ----------
     round : the round number, from 1.
-    params : (d,) the parameters x.
-    rate : the server learning rate, which multiplies the transformed update before it is added to x.
-    layout : the tensors in x. None treats x as a single tensor.
+    params : the global model's parameters, as a flat vector.
+    lr : the server learning rate, which multiplies the transformed update before it is added to the parameters.
+    layout : the tensors in the flat vector. None treats the vector as a single tensor.
+
+    Examples
+    --------
+    >>> Server(round=1, params=np.zeros(3, np.float32)).rate
+    1.0
     """
 
     round: int
@@ -37,7 +42,17 @@ class Server:
 
 @dataclass(frozen=True)
 class Moments:
-    """First and second moment estimates of the update, each (d,), or (0,) if the optimizer does not use it."""
+    """The state of an adaptive server optimizer: moving averages of the update and of its square.
+
+    Attributes
+    ----------
+    first, second : the two moment estimates, with one entry per parameter. An unused moment is an empty array.
+
+    Examples
+    --------
+    >>> Moments(first=np.zeros(3), second=np.zeros(0)).second.size  # Momentum needs no second moment.
+    0
+    """
 
     first: Vector
     second: Vector
@@ -45,7 +60,7 @@ class Moments:
 
 @dataclass(frozen=True)
 class CountedMoments:
-    """Moment estimates and the number of updates that they include."""
+    """A server optimizer's moment estimates, with the number of steps so far for bias correction."""
 
     moments: Moments
     count: int
@@ -53,18 +68,30 @@ class CountedMoments:
 
 @dataclass(frozen=True, kw_only=True)
 class Transform(ABC):
-    """Base class of server optimizers, selected by `server_optimizer:`.
+    """Base class of server optimizers, which transform the aggregated update before the server applies it.
 
-    The fields are the options. The methods are pure functions of an explicit state, which is saved in checkpoints.
+    A subclass is a frozen dataclass whose fields are its options. The methods are pure functions of an explicit state,
+    which is saved in checkpoints.
+
+    Examples
+    --------
+    >>> class Sign(Transform):
+    ...     def init(self, params):
+    ...         return ()
+    ...
+    ...     def apply(self, state, update, server):
+    ...         return state, np.sign(update)
+    >>> Sign().apply((), np.array([0.3, -2.0]), Server(1, np.zeros(2, np.float32)))
+    ((), array([ 1., -1.]))
     """
 
     @abstractmethod
     def init(self, params: Parameters) -> Any:
-        """Return the initial state, given the initial parameters (d,)."""
+        """Return the server optimizer's initial state, given the model's initial parameters."""
 
     @abstractmethod
     def apply(self, state: Any, update: Vector, server: Server) -> tuple[Any, Vector]:
-        """Transform one round's update.
+        """Apply the server optimizer to the aggregated update of one round.
 
         Parameters
         ----------
@@ -74,11 +101,11 @@ class Transform(ABC):
 
         Returns
         -------
-        The next state and the transformed (d,) update, which the server multiplies by `server.rate` and adds.
+        The next state and the transformed (d,) update, which the server multiplies by `server.lr` and adds.
         """
 
     def rest(self, state: Any, server: Server) -> tuple[Any, Vector | None]:
-        """Handle a round in which the rule returned no update. Return the next state and an update, or None."""
+        """Handle a round without an aggregated update. Return the next state, and an update to apply or None."""
         return state, None
 
 

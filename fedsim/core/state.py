@@ -1,8 +1,8 @@
-"""Convert a state to named arrays and back, without pickle.
+"""Convert the state of a strategy or a run to named arrays and back, so that checkpoints need no pickle.
 
-A checkpoint holds the result of `pack_state`: the arrays from `flatten`, and a JSON outline of how they are nested.
-With the outline, a state can be restored even if its structure has changed since the run began. The outline contains no
-module names, so a class can move without breaking stored checkpoints.
+A checkpoint holds the result of `pack_state`: the arrays from `flatten_state`, and a JSON outline of how they are
+nested. With the outline, a state can be restored even if its structure has changed since the run began. The outline
+contains no module names, so a class can move without breaking stored checkpoints.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Constant
+from fedsim.renamed import RENAMED
 
 SAVED_AS = "saved_as"
 """Field metadata for a renamed field: the old name, under which checkpoints store it."""
@@ -39,7 +40,7 @@ class VariableSizeState(ABC):
 
     @abstractmethod
     def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
-        """Return an instance with the same structure as the saved state `arrays`, into which it can be restored.
+        """Return an instance with the same structure as the checkpoint `arrays`, into which they can be restored.
 
         The values of the instance are ignored.
         """
@@ -53,7 +54,7 @@ def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
     if isinstance(value, Mapping):
         return ((str(key), value[key]) for key in sorted(value, key=str))
     if isinstance(value, tuple | list):
-        return ((str(place), item) for place, item in enumerate(value))
+        return ((str(index), item) for index, item in enumerate(value))
     return None
 
 
@@ -78,25 +79,25 @@ def flatten(state: Any, prefix: str = "") -> Arrays:
     """
     children = _iterate_children(state)
     if children is not None:
-        found: Arrays = {}
+        arrays: Arrays = {}
         for name, child in children:
             parts = flatten(child, _join(prefix, name))
-            if twice := found.keys() & parts.keys():
+            if duplicates := arrays.keys() & parts.keys():
                 raise UnsavableError(
-                    f"two different values in the state have the same name, {min(twice)}; rename one of them"
+                    f"two different values in the state have the same name, {min(duplicates)}; rename one of them"
                 )
-            found |= parts
-        return found
-    return {} if state is None else {prefix: np.asarray(str(state) if _is_long(state) else state)}
+            arrays |= parts
+        return arrays
+    return {} if state is None else {prefix: np.asarray(str(state) if _is_big_integer(state) else state)}
 
 
-def _is_long(value: Any) -> bool:
+def _is_big_integer(value: Any) -> bool:
     """Return whether a value is an integer that does not fit in 64 bits."""
     return type(value) is int and not -(2**63) <= value < 2**64
 
 
 def pack_state(state: Any) -> Arrays:
-    """Convert a state to arrays from which `restore` can rebuild it.
+    """Convert a nested state to named arrays for a checkpoint. `restore_state` rebuilds the state from them.
 
     Raises
     ------
@@ -119,21 +120,24 @@ def _build_outline(value: Any, prefix: str) -> Any:
     if isinstance(value, Mapping):
         return [
             "mapping",
-            [[_parse_key(key, prefix), _build_outline(value[key], _join(prefix, str(key)))] for key in value],
+            [[_convert_key(key, prefix), _build_outline(value[key], _join(prefix, str(key)))] for key in value],
         ]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_build_outline(part, _join(prefix, str(place))) for place, part in enumerate(value)]]
+        return [kind, [_build_outline(part, _join(prefix, str(index))) for index, part in enumerate(value)]]
     # isinstance would also match np.float64, and restoring that as a Python float would change the dtype of sums.
     if type(value) in PLAIN:
-        return "digits" if _is_long(value) else "plain"
+        return "digits" if _is_big_integer(value) else "plain"
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         return "array" if isinstance(value, np.ndarray) else "number"
-    what = " of objects" if isinstance(value, np.ndarray) else ""
-    raise UnsavableError(f"{prefix or 'the state'} is a {type(value).__name__}{what}")
+    detail = " of objects" if isinstance(value, np.ndarray) else ""
+    raise UnsavableError(
+        f"{prefix or 'the state'} is a {type(value).__name__}{detail}, which cannot be saved; "
+        "use numbers, strings and arrays"
+    )
 
 
-def _parse_key(key: Any, prefix: str) -> str | int:
+def _convert_key(key: Any, prefix: str) -> str | int:
     if isinstance(key, str):
         return key
     if isinstance(key, int | np.integer):
@@ -144,7 +148,7 @@ def _parse_key(key: Any, prefix: str) -> str | int:
 
 
 def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:
-    """Rebuild a state from the arrays of `pack_state`.
+    """Rebuild a nested state from the named arrays that `pack_state` wrote to a checkpoint.
 
     Parameters
     ----------
@@ -169,12 +173,12 @@ def _restore_value(
     prefix: str,
     find: Callable[[str, frozenset[str]], Any],
 ) -> Any:
-    def child(like: Any, part: Any, name: object) -> Any:
-        return _restore_value(like, part, arrays, _join(prefix, str(name)), find)
+    def restore_child(child_template: Any, part: Any, name: object) -> Any:
+        return _restore_value(child_template, part, arrays, _join(prefix, str(name)), find)
 
     if isinstance(template, VariableSizeState):
         head = f"{prefix}." if prefix else ""
-        template = template.shaped({n.removeprefix(head): one for n, one in arrays.items() if n.startswith(head)})
+        template = template.shaped({n.removeprefix(head): array for n, array in arrays.items() if n.startswith(head)})
         outline = outline if OUTLINE in arrays else _build_outline(template, prefix)
     kind: str = outline if isinstance(outline, str) else outline[0]
     parts: Any = () if isinstance(outline, str) else outline[1]
@@ -182,19 +186,19 @@ def _restore_value(
         return None if kind == "none" else template
     if kind == "fields":
         # Release 0.2 stored a module before the class name. It is ignored.
-        whole: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
-        found = {
-            f.name: child(getattr(template, f.name, None), parts[_get_saved_name(f)], _get_saved_name(f))
-            for f in fields(whole)
+        template_or_class: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
+        values = {
+            f.name: restore_child(getattr(template, f.name, None), parts[_get_saved_name(f)], _get_saved_name(f))
+            for f in fields(template_or_class)
             if _get_saved_name(f) in parts or not _has_default(f)
         }
-        return replace(template, **found) if template is whole else whole(**found)
+        return replace(template, **values) if template is template_or_class else template_or_class(**values)
     if kind == "mapping":
-        known = template if isinstance(template, Mapping) else {}
-        return {key: child(known.get(key), part, key) for key, part in parts}
+        template_items = template if isinstance(template, Mapping) else {}
+        return {key: restore_child(template_items.get(key), part, key) for key, part in parts}
     if kind in ("tuple", "list"):
-        like = (*template, *[None] * len(parts)) if isinstance(template, tuple | list) else [None] * len(parts)
-        items = [child(like[k], part, k) for k, part in enumerate(parts)]
+        templates = (*template, *[None] * len(parts)) if isinstance(template, tuple | list) else [None] * len(parts)
+        items = [restore_child(templates[k], part, k) for k, part in enumerate(parts)]
         if kind == "list":
             return items
         return type(template)(*items) if hasattr(template, "_fields") else tuple(items)
@@ -211,29 +215,37 @@ def _has_default(field: Field[Any]) -> bool:
 
 
 def _find_dataclass(preferred: tuple[str, ...], name: str, stored: frozenset[str]) -> Any:
-    """Return the loaded dataclass that has the `stored` fields: by its name, or by its fields if it was renamed."""
+    """Find the dataclass that a checkpoint refers to, by its name or, if it was renamed, by its field names."""
 
-    def fits(found: Any) -> bool:
-        if not (isinstance(found, type) and is_dataclass(found)):
+    def has_stored_fields(candidate: Any) -> bool:
+        if not (isinstance(candidate, type) and is_dataclass(candidate)):
             return False
-        required = {_get_saved_name(f) for f in fields(found) if not _has_default(f)}
-        return required <= stored <= {_get_saved_name(f) for f in fields(found)}
+        required = {_get_saved_name(f) for f in fields(candidate) if not _has_default(f)}
+        return required <= stored <= {_get_saved_name(f) for f in fields(candidate)}
 
     loaded = [*sys.modules][::-1]  # Newest first, since an edited plugin is loaded again under another name.
-    own = [module for module in loaded if module.startswith("fedsim.")]
-    spaces = {module: getattr(sys.modules.get(module), "__dict__", {}) for module in (*preferred, *own, *loaded)}
+    fedsim_modules = [module for module in loaded if module.startswith("fedsim.")]
+    namespaces = {
+        module: getattr(sys.modules.get(module), "__dict__", {}) for module in (*preferred, *fedsim_modules, *loaded)
+    }
     first, *nested = name.split(".")
-    for space in spaces.values():
-        found = reduce(lambda outer, part: getattr(outer, part, None), nested, space.get(first))
-        if fits(found):
-            return found
-    renamed = {found for module in (*preferred, *own) for found in spaces[module].values() if fits(found)}
-    exact = [found for found in renamed if len(fields(found)) == len(stored)] or [*renamed]
+    for module, namespace in namespaces.items():
+        outermost = namespace.get(RENAMED.get(module, {}).get(first, first))
+        candidate = reduce(lambda outer, part: getattr(outer, part, None), nested, outermost)
+        if has_stored_fields(candidate):
+            return candidate
+    renamed = {
+        candidate
+        for module in (*preferred, *fedsim_modules)
+        for candidate in namespaces[module].values()
+        if has_stored_fields(candidate)
+    }
+    exact = [candidate for candidate in renamed if len(fields(candidate)) == len(stored)] or [*renamed]
     if len(exact) != 1:
-        raise TypeError(f"the state holds a {name} with the fields {sorted(stored)}, but no such dataclass is loaded")
+        raise TypeError(f"the checkpoint holds a {name} with the fields {sorted(stored)}, but no such dataclass exists")
     return exact[0]
 
 
 def save_arrays(file: Path | IO[bytes], arrays: Mapping[str, Any]) -> None:
-    """Write named arrays as .npz."""
+    """Write named arrays to an uncompressed .npz file."""
     np.savez(file, **arrays)

@@ -1,13 +1,13 @@
-"""The requests with which an aggregation rule obtains sums of client updates. Nodes compute them in float64.
+"""The requests with which an aggregation rule obtains sums of client updates.
 
+Clients are grouped into nodes. Each node computes its part of a sum in float64, and the server adds up the parts.
 `LinearSum` and `Dot` request sums, so that no individual vector leaves its node. `ClientRows` and `ClientDots` request
-one row per client. Each request knows its serialized form, how a node adds a batch of clients to it, how the nodes'
-replies are combined, and its value when all vectors are at hand. `plan_sums` decides which requests are sent,
-`select_node_share` splits them by node, and `reduce` combines the nodes' replies.
+one row per client. `plan_sums` decides which requests are sent, `select_request_for_node` splits them by node, and
+`combine_node_replies` combines the results.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
 hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the
-same name.
+same name. N is the number of clients, |S| the number of participants, and d the number of parameters.
 
 Nodes also report statistics: mappings from names to numbers that are added name by name. A missing name counts as zero.
 """
@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import fsum
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -34,7 +34,7 @@ LAG = "lag"
 A buffered server answers a `LinearSum` of it from its own versions. Request it only if an update is stale.
 """
 LOST = "lost of "
-"""A prefix for the name of a stored vector: its rounding error, the stored value minus the computed one.
+"""Put this before the name of a stored vector to request its rounding error: the stored minus the computed value.
 
 It is an artifact of the simulation and does not count as traffic. With float32 memories the sum is left out."""
 UNSENT = "unsent "
@@ -44,7 +44,7 @@ Sums = Mapping[str, Vector]
 
 Their shapes are (d,) for `LinearSum`, (1,) for `Dot`, (k, d) for `ClientRows` and (|S|, 1) for `ClientDots`."""
 Total = Any
-"""A node's running total for a request. Its form depends on the request, and None means that it is empty."""
+"""What a node has accumulated for a request so far: a sum or a list of rows. None means nothing yet."""
 
 _Ids = npt.NDArray[np.int64]
 _Rows = npt.NDArray[Any]
@@ -52,14 +52,15 @@ _Rows = npt.NDArray[Any]
 
 @dataclass(frozen=True)
 class BatchContribution:
-    """What a batch of C clients contributes to the sums of its node.
+    """The updates and stored vectors of a batch of C clients, ready to be added to the sums that a rule requested.
 
     Attributes
     ----------
-    places : for each range of a sum (see `LinearSum.over`), the positions (C,) of the clients in its coefficients.
-    vectors : the clients' vectors (C, d) of this round, by name.
-    memories : by name, the positions in the batch (k,) of the clients that have a memory, and their rows (k, d).
-    rounded : returns the vectors of a name as their memory will store them.
+    positions : the clients' indices (C,) into a request's coefficients, for each value of `LinearSum.over`.
+    vectors : the vectors (C, d) that the clients produced in this round, by name.
+    memories : for each name, the positions in the batch (k,) of the clients that have stored that vector, and its rows
+        (k, d).
+    get_rounded : returns the vectors of a name, rounded to the precision in which they will be stored.
     clients : the clients' ids (C,).
     """
 
@@ -70,43 +71,50 @@ class BatchContribution:
     clients: _Ids
 
 
-class _Summed:
-    """Base class of requests whose result is a sum over the clients."""
+class _Request:
+    """Base class of the requests that a rule makes in `ask`. By default, the result is a sum over the clients."""
+
+    of: str
 
     def length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of the result for a model with `size` parameters and `buffers` buffer entries."""
-        raise NotImplementedError
+        """Return the length of the requested vector, given the model's numbers of parameters and buffer entries."""
+        return buffers if self.of == BUFFERS else size
+
+    def rescaled(self, factors: Vector, clients: _Ids) -> Self:
+        """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,).
+
+        `clients` holds the ids of the round's participants. A request that reads no stored update is returned as it is.
+        """
+        return self
+
+    def uniform_weight(self, *, coarse: bool) -> float | None:
+        """Return w if the request equals w times the plain sum of the participants' updates, with w != 0; else None.
+
+        `coarse` is True if stored updates are rounded to less than float32.
+        """
+        return None
 
     def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
-        """Return a node's reply, given its running total."""
+        """Convert the sum that a node (a group of clients) has accumulated to the array that it sends to the server."""
         return np.zeros(self.length(size, buffers)) if total is None else np.asarray(total)
 
     def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
-        """Return the result, given the nodes' replies. They are added in the given order."""
+        """Add up the partial sums that the nodes (groups of clients) sent, in the given order."""
         total = np.zeros(self.length(size, buffers))
         for reply in replies:
             total += reply
         return total
 
 
-class _PerClient:
+class _PerClient(_Request):
     """Base class of requests whose result has one row per client. In a reply, each row starts with its client's id."""
 
-    over: ClassVar[Literal["cohort"]] = "cohort"
-
-    def length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of a row for a model with `size` parameters and `buffers` buffer entries."""
-        raise NotImplementedError
-
-    def uniform_weight(self, *, coarse: bool) -> None:
-        """Return None, because per-client rows are not a multiple of the sum of the cohort's updates."""
-
     def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
-        """Return a node's reply, given the blocks of rows that it has collected."""
+        """Concatenate the per-client rows that a node (a group of clients) has collected into its reply."""
         return np.concatenate(total or [np.zeros((0, 1 + self.length(size, buffers)))])
 
     def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
-        """Return the rows of the nodes' replies in ascending order of clients, without the ids."""
+        """Merge the per-client rows of all replies, sort them by client id, and drop the id column."""
         rows = sorted((row for reply in replies for row in reply), key=lambda row: row[0])
         return np.stack([row[1:] for row in rows]) if rows else np.zeros((0, self.length(size, buffers)))
 
@@ -118,21 +126,24 @@ class _PerClient:
 
 
 @dataclass(frozen=True)
-class LinearSum(_Summed):
-    """A request for a weighted sum (d,) of the participants' fresh and stored updates.
+class LinearSum(_Request):
+    """A request for a weighted sum of the participants' new updates and, optionally, of their stored updates.
 
-    The sum is sum_i fresh_i delta_i + stale_i h_i over the cohort S, in ascending order of ids. delta_i is client i's
-    update in this round, and h_i is its previous one.
+    The result is the vector sum_i (fresh_i delta_i + stale_i h_i) over the participants, in ascending order of ids.
+    delta_i is client i's update in this round, and h_i is its previous update.
 
     Attributes
     ----------
-    fresh, stale : (|S|,) coefficients of the clients' updates and memories. With `stale=None` no memory is read.
-    stored : use each update as its memory will store it (rounded, if memories are coarser than float32), so that a
-        running mean of the memories does not drift away from them.
-    of : the vector to sum: `delta`, or one that a client hook produces. `stale` applies to the memory of that name.
-    over : `cohort`, or `all memories` to sum over all N clients: fresh_i delta_i for those that deliver, and
-        stale_i h_i for the others (0 for a client that never took part). Both coefficients then have shape (N,).
+    fresh, stale : one coefficient per participant for delta_i and for h_i. With `stale=None`, h_i is not read.
+    stored : round each update to the precision in which it will be stored. Set this for a running mean of the stored
+        updates, which would otherwise drift away from them.
+    of : the vector to sum: `delta`, or one that a client hook produces. `stale` applies to the stored vector of that
+        name.
+    over : `cohort`, or `all memories` to sum over all N clients: fresh_i delta_i for those that reply, and stale_i h_i
+        for the others (0 for a client that never took part). Both coefficients then have shape (N,).
 
+    Examples
+    --------
     >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
     >>> LinearSum(np.array([0.5, 0.5])).compute(np.array([3, 7]), deltas, {}).tolist()  # the mean of two updates
     [2.0, 3.0]
@@ -146,51 +157,47 @@ class LinearSum(_Summed):
 
     @property
     def reads(self) -> bool:
-        """Whether the sum reads h_i, the clients' stored updates."""
+        """Whether the sum uses the updates that clients stored in earlier rounds."""
         return self.stale is not None and self.of == DELTA
 
     @property
     def cohort_memory(self) -> str | None:
-        """The name of the memory that is read for the clients of the cohort, if any."""
+        """The name of the stored vector that the sum reads for the round's participants, or None."""
         return self.of if self.stale is not None and self.over == "cohort" else None
 
     @property
     def vector(self) -> str | None:
-        """The name of the vector that clients send for this request, if any."""
+        """The name of the vector that clients upload for this sum, or None if it needs no upload of its own."""
         return None if self.of.startswith(UNSENT) else self.of
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """All arrays of coefficients."""
+        """The coefficients of the new updates, followed by those of the stored updates if the sum has any."""
         return (self.fresh,) if self.stale is None else (self.fresh, self.stale)
 
     @property
     def options(self) -> list[Any]:
-        """The request's fields except its coefficients, as JSON values. `restore_request` rebuilds it from both."""
+        """The request's fields other than its coefficients, as JSON values for sending it to a worker."""
         return [self.stale is not None, self.stored, self.of, self.over]
 
-    def length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of the result for a model with `size` parameters and `buffers` buffer entries."""
-        return buffers if self.of == BUFFERS else size
-
     def in_float64(self) -> LinearSum:
-        """Return the request with float64 arrays as coefficients; a rule may have given integers or a list."""
+        """Return a copy of the request whose coefficients are float64 arrays, even if they were integers or lists."""
         stale = None if self.stale is None else np.asarray(self.stale, np.float64)
         return LinearSum(np.asarray(self.fresh, np.float64), stale, self.stored, self.of, self.over)
 
     def at(self, places: npt.NDArray[Any]) -> LinearSum:
-        """Return the part of the request that belongs to some positions of the cohort, or of all clients."""
+        """Return a copy of the request that keeps only the coefficients of the clients at the given positions."""
         stale = None if self.stale is None else self.stale[places]
         return LinearSum(self.fresh[places], stale, self.stored, self.of, self.over)
 
     def rescaled(self, factors: Vector, clients: _Ids) -> LinearSum:
-        """Return the request with each client's stored update scaled by `factors` (N,). `clients` is the cohort."""
+        """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,)."""
         if self.stale is None or self.of != DELTA:  # Only updates scale with the learning rate; controls do not.
             return self
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
     def same(self, other: Asked, *, coarse: bool) -> bool:
-        """Return whether another request has the same result. `coarse` says that memories round what they store."""
+        """Return whether another request gives the same sum. `coarse` is True if stored updates are rounded."""
         if not isinstance(other, LinearSum) or (self.of, self.over) != (other.of, other.over):
             return False
         if (coarse or self.of != DELTA) and self.stored != other.stored:  # float32 stores an update exactly.
@@ -199,25 +206,33 @@ class LinearSum(_Summed):
         return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
 
     def uniform_weight(self, *, coarse: bool) -> float | None:
-        """Return the common weight if this sum weights all fresh updates equally and is not zero, and else None."""
-        plain = self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
-        return float(self.fresh[0]) if plain and self.fresh[0] != 0 and np.all(self.fresh == self.fresh[0]) else None
+        """Return w if the request equals w times the plain sum of the participants' updates, with w != 0; else None."""
+        is_plain_sum = (
+            self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
+        )
+        return (
+            float(self.fresh[0])
+            if is_plain_sum and self.fresh[0] != 0 and np.all(self.fresh == self.fresh[0])
+            else None
+        )
 
     def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
-        """Add a batch of clients to a node's running total, in place, and return it. None is the empty total."""
-        here = terms.places[self.over]
-        total = add_rows(total, self.fresh[here], terms.rounded(self.of) if self.stored else terms.vectors[self.of])
+        """Add the weighted vectors of a batch of clients to a running sum, in place. A sum of None counts as zero."""
+        positions = terms.places[self.over]
+        total = add_rows(
+            total, self.fresh[positions], terms.rounded(self.of) if self.stored else terms.vectors[self.of]
+        )
         if self.stale is None or self.cohort_memory not in terms.memories:
             return total
-        seen, rows = terms.memories[self.of]
-        return add_rows(total, self.stale[here[seen]], rows) if len(seen) else total
+        stored_at, rows = terms.memories[self.of]
+        return add_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
     def add_absent(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
-        """Add the memories (k, d) of clients (k,) that did not deliver. `places` (k,) index the coefficients."""
+        """Add the stored vectors `rows` of absent clients to a running sum. `places` index their coefficients."""
         return total if self.stale is None else add_rows(total, self.stale[places], rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the result directly from the cohort's float64 `vectors` (|S|, d) and everyone's `memories` (N, d)."""
+        """Compute the sum in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
         if self.of.startswith(LOST) or self.of == LAG:  # Here nothing is rounded, and all start from one model.
             return np.zeros(vectors[DELTA].shape[1])
         cohort = self.over == "cohort"
@@ -232,115 +247,124 @@ class LinearSum(_Summed):
 
 
 @dataclass(frozen=True)
-class Dot(_Summed):
-    """A request for a weighted sum of inner products of client vectors, such as the sum of squared update norms.
-
-    The result is sum_i weights_i <one_i, other_i> over the cohort, as a vector of length 1.
-
-    Its methods have the same meaning as those of `LinearSum`.
-
-    Attributes
-    ----------
-    weights : (|S|,) coefficients.
-    one, other : `delta`, or `h` for the stored update (0 for a client that never took part).
-
-    >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
-    >>> Dot(np.ones(2)).compute(np.array([3, 7]), deltas, {}).tolist()  # the sum of squared norms
-    [30.0]
-    """
+class _InnerProducts(_Request):
+    """Base class of requests for weighted inner products between each client's new update and its stored update."""
 
     weights: Vector
     one: Literal["delta", "h"] = "delta"
     other: Literal["delta", "h"] = "delta"
 
-    of: ClassVar[str] = DELTA
+    of = DELTA
     over: ClassVar[Literal["cohort"]] = "cohort"
     vector: ClassVar[None] = None
 
     @property
     def reads(self) -> bool:
-        """Whether the sum reads the clients' stored updates."""
+        """Whether the inner products use the updates that clients stored in earlier rounds."""
         return "h" in (self.one, self.other)
 
     @property
     def cohort_memory(self) -> str | None:
-        """The name of the memory that the sum reads: `delta` if it uses stored updates, and otherwise None."""
+        """The name of the stored vector that the inner products read (`delta`), or None if they read none."""
         return DELTA if self.reads else None
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """All arrays of coefficients, which are only the clients' weights."""
+        """The per-client weights of the inner products, as a tuple with one array."""
         return (self.weights,)
 
-    @property
-    def options(self) -> list[Any]:
-        """The names of the two vectors in the inner product, as JSON values."""
-        return [self.one, self.other]
-
     def length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of the result, which is a single number."""
+        """Return 1, because an inner product is a single number for a model of any size."""
         return 1
 
-    def in_float64(self) -> Dot:
-        """Return the request with a float64 array as weights."""
-        return Dot(np.asarray(self.weights, np.float64), self.one, self.other)
+    def in_float64(self) -> Self:
+        """Return a copy of the request whose weights are a float64 array."""
+        return replace(self, weights=np.asarray(self.weights, np.float64))
 
-    def at(self, places: npt.NDArray[Any]) -> Dot:
-        """Return the part of the request that belongs to some positions of the cohort."""
+    def at(self, places: npt.NDArray[Any]) -> Self:
+        """Return a copy of the request that keeps only the weights of the participants at the given positions."""
         return replace(self, weights=self.weights[places])
 
-    def rescaled(self, factors: Vector, clients: _Ids) -> Dot:
-        """Return the request with each client's stored update scaled by `factors` (N,)."""
+    def rescaled(self, factors: Vector, clients: _Ids) -> Self:
+        """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,)."""
         power = (self.one == "h") + (self.other == "h")
         return replace(self, weights=self.weights * factors[clients] ** power) if power else self
 
     def same(self, other: Asked, *, coarse: bool) -> bool:
-        """Return whether another request has the same result."""
-        if not isinstance(other, Dot) or {self.one, self.other} != {other.one, other.other}:
+        """Return whether another request asks for the same inner products with the same weights."""
+        if not isinstance(other, type(self)) or {self.one, self.other} != {other.one, other.other}:
             return False
         return np.array_equal(self.weights, other.weights)
 
-    def uniform_weight(self, *, coarse: bool) -> None:
-        """Return None, because the result is not a multiple of the sum of the cohort's updates."""
+    def _compute_batch_products(self, batch: BatchContribution) -> tuple[_Ids, Vector]:
+        """Return the positions (k,) of the batch's clients that have both vectors, and their inner products (k,)."""
+        deltas = stored = batch.vectors[DELTA]
+        positions = np.arange(len(deltas))
+        if self.reads:
+            positions, stored = batch.memories.get(DELTA, (positions[:0], deltas[:0]))
+            deltas = deltas[positions]
+        left, right = (stored if name == "h" else deltas for name in (self.one, self.other))
+        return positions, np.einsum("ij,ij->i", left, right, dtype=np.float64)
+
+    def _compute_products(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
+        left, right = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
+        products: Vector = (left * right).sum(axis=1)
+        return products
+
+
+@dataclass(frozen=True)
+class Dot(_InnerProducts):
+    """A request for a weighted sum of inner products of client vectors, such as the sum of squared update norms.
+
+    The result is sum_i weights_i <one_i, other_i> over the round's participants, as a vector of length 1.
+
+    Attributes
+    ----------
+    weights : one coefficient per participant.
+    one, other : `delta` for the client's new update, or `h` for its stored update (0 if it never took part).
+
+    Examples
+    --------
+    >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
+    >>> Dot(np.ones(2)).compute(np.array([3, 7]), deltas, {}).tolist()  # the sum of squared norms
+    [30.0]
+    """
+
+    @property
+    def options(self) -> list[Any]:
+        """The names of the two vectors in the inner product, as JSON values for sending the request to a worker."""
+        return [self.one, self.other]
 
     def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
-        """Add a batch to a node's running total client by client, so that the size of batches does not matter."""
-        seen, products = _compute_products(terms, self.one, self.other)
+        """Add the weighted inner products of a batch of clients to a running sum, and return that sum."""
+        positions, products = self._compute_batch_products(terms)
+        weights = self.weights[terms.places["cohort"][positions]]
         total = np.zeros(1) if total is None else total
-        for weight, product in zip(self.weights[terms.places["cohort"][seen]].tolist(), products.tolist(), strict=True):
+        # Add one client at a time, so that the rounding does not depend on the size of the batches.
+        for weight, product in zip(weights.tolist(), products.tolist(), strict=True):
             total[0] += weight * product
         return total
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the result directly from the cohort's `vectors` (|S|, d) and everyone's `memories` (N, d)."""
-        one, other = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
-        return np.array([self.weights @ (one * other).sum(axis=1)])
-
-
-def _compute_products(terms: BatchContribution, one: str, other: str) -> tuple[_Ids, Vector]:
-    """Return positions in the batch (k,) and <one_i, other_i> there (k,). Clients without a needed h_i are left out."""
-    deltas = rows = terms.vectors[DELTA]
-    seen = np.arange(len(deltas))
-    if "h" in (one, other):
-        seen, rows = terms.memories.get(DELTA, (seen[:0], deltas[:0]))
-        deltas = deltas[seen]
-    left, right = (rows if name == "h" else deltas for name in (one, other))
-    return seen, np.einsum("ij,ij->i", left, right, dtype=np.float64)
+        """Compute the sum in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
+        return np.array([self.weights @ self._compute_products(clients, vectors, memories)])
 
 
 @dataclass(frozen=True)
 class ClientRows(_PerClient):
-    """A request for the individual updates of clients, as an array (k, d) with one row per client.
+    """A request for the individual updates of clients, as an array with one row per client.
 
     The rows belong to the selected clients that replied, in ascending order of ids. By default these are the
-    `cohort.clients` of `step`. The server holds all k rows at once, so prefer a `LinearSum` where one is enough. A rule
-    with this request must set `linear = False`.
+    `cohort.clients` that `step` receives. The server holds all rows at once, so prefer a `LinearSum` where it is
+    enough. A rule that makes this request must set `linear = False`.
 
     Attributes
     ----------
-    selected : (|S|,) true for each invited client whose row is needed. None selects all.
+    selected : one boolean per participant, true if its row is needed. None selects all.
     of : the vector to return: `delta`, or one that a client hook produces.
 
+    Examples
+    --------
     >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
     >>> ClientRows(np.array([False, True])).compute(np.array([3, 7]), deltas, {})
     array([[3., 4.]])
@@ -349,138 +373,92 @@ class ClientRows(_PerClient):
     selected: npt.NDArray[Any] | None = None
     of: str = DELTA
 
+    over: ClassVar[Literal["cohort"]] = "cohort"
     reads: ClassVar[bool] = False
     cohort_memory: ClassVar[None] = None
 
     @property
     def vector(self) -> str:
-        """The name of the vector that clients send for this request."""
+        """The name of the vector that clients upload for this request, such as `delta`."""
         return self.of
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The selection as ones and zeros, if there is one."""
+        """The mask of the selected clients as float64 ones and zeros, or an empty tuple if all are selected."""
         return () if self.selected is None else (np.asarray(self.selected, np.float64),)
 
     @property
     def options(self) -> list[Any]:
-        """Everything but the selection, as JSON values."""
+        """The request's fields other than its client mask, as JSON values for sending it to a worker."""
         return ["rows", self.selected is not None, self.of]
 
-    def length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of a row."""
-        return buffers if self.of == BUFFERS else size
-
     def in_float64(self) -> ClientRows:
-        """Return the request with a float64 array as selection."""
+        """Return a copy of the request whose mask of selected clients is a float64 array."""
         return self if self.selected is None else ClientRows(self.coefficients[0], self.of)
 
     def at(self, places: npt.NDArray[Any]) -> ClientRows:
-        """Return the part of the request that belongs to some positions of the cohort."""
+        """Return a copy of the request that covers only the participants at the given positions."""
         return self if self.selected is None else ClientRows(self.selected[places], self.of)
 
-    def rescaled(self, factors: Vector, clients: _Ids) -> ClientRows:
-        """Return the request itself, because it reads no memory."""
-        return self
-
     def same(self, other: Asked, *, coarse: bool) -> bool:
-        """Return whether another request has the same result."""
+        """Return whether another request asks for the same vector of the same clients."""
         if not isinstance(other, ClientRows) or self.options != other.options:
             return False
         return all(map(np.array_equal, self.coefficients, other.coefficients))
 
     def add(self, total: Total, terms: BatchContribution) -> Total:
-        """Append the selected rows of a batch to a node's running total."""
-        here = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.places["cohort"]])
-        return self._append_rows(total, terms.clients[here], terms.vectors[self.of][here])
+        """Append the vectors of a batch's selected clients to the rows collected so far."""
+        positions = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.places["cohort"]])
+        return self._append_rows(total, terms.clients[positions], terms.vectors[self.of][positions])
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the result directly from the cohort's `vectors` (|S|, d)."""
+        """Return the rows of the selected clients, given the `vectors` (|S|, d) of all participants."""
         return vectors[self.of][np.arange(len(clients)) if self.selected is None else np.flatnonzero(self.selected)]
 
 
 @dataclass(frozen=True)
-class ClientDots(_PerClient):
-    """A request for one weighted inner product per client, as an array (|S|, 1): the terms that a `Dot` adds up.
+class ClientDots(_PerClient, _InnerProducts):
+    """A request for one weighted inner product per client, such as the squared norm of each client's update.
 
-    The rows belong to the `cohort.clients` of `step`. The attributes are those of `Dot`.
+    The result has one row with one number for each client in the `cohort.clients` that `step` receives.
 
+    Attributes
+    ----------
+    weights : one coefficient per participant.
+    one, other : `delta` for the client's new update, or `h` for its stored update (0 if it never took part).
+
+    Examples
+    --------
     >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
     >>> ClientDots(np.ones(2)).compute(np.array([3, 7]), deltas, {}).tolist()
     [[5.0], [25.0]]
     """
 
-    weights: Vector
-    one: Literal["delta", "h"] = "delta"
-    other: Literal["delta", "h"] = "delta"
-
-    of: ClassVar[str] = DELTA
-    vector: ClassVar[None] = None
-
-    @property
-    def reads(self) -> bool:
-        """Whether the request reads the clients' stored updates."""
-        return "h" in (self.one, self.other)
-
-    @property
-    def cohort_memory(self) -> str | None:
-        """The name of the memory that the request reads: `delta` if it uses stored updates, and otherwise None."""
-        return DELTA if self.reads else None
-
-    @property
-    def coefficients(self) -> tuple[Vector, ...]:
-        """All arrays of coefficients, which are only the clients' weights."""
-        return (self.weights,)
-
     @property
     def options(self) -> list[Any]:
-        """Everything but the weights, as JSON values."""
+        """The request's type and the names of its two vectors, as JSON values for sending it to a worker."""
         return ["dots", self.one, self.other]
 
-    def length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of a client's row, which is a single number."""
-        return 1
-
-    def in_float64(self) -> ClientDots:
-        """Return the request with a float64 array as weights."""
-        return replace(self, weights=np.asarray(self.weights, np.float64))
-
-    def at(self, places: npt.NDArray[Any]) -> ClientDots:
-        """Return the part of the request that belongs to some positions of the cohort."""
-        return replace(self, weights=self.weights[places])
-
-    def rescaled(self, factors: Vector, clients: _Ids) -> ClientDots:
-        """Return the request with each client's stored update scaled by `factors` (N,)."""
-        return replace(self, weights=Dot(self.weights, self.one, self.other).rescaled(factors, clients).weights)
-
-    def same(self, other: Asked, *, coarse: bool) -> bool:
-        """Return whether another request has the same result."""
-        if not isinstance(other, ClientDots) or self.options != other.options:
-            return False
-        return np.array_equal(self.weights, other.weights)
-
     def add(self, total: Total, terms: BatchContribution) -> Total:
-        """Append the terms of a batch to a node's running total."""
-        seen, products = _compute_products(terms, self.one, self.other)
+        """Append one weighted inner product for each client of a batch to the rows collected so far."""
+        positions, products = self._compute_batch_products(terms)
         rows = np.zeros((len(terms.clients), 1))
-        rows[seen, 0] = self.weights[terms.places["cohort"][seen]] * np.asarray(products)
+        rows[positions, 0] = self.weights[terms.places["cohort"][positions]] * np.asarray(products)
         return self._append_rows(total, terms.clients, rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the result directly from the cohort's `vectors` (|S|, d) and everyone's `memories` (N, d)."""
-        one, other = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
-        terms: Vector = self.weights * (one * other).sum(axis=1)
-        return terms[:, None]
+        """Compute all rows in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
+        return (self.weights * self._compute_products(clients, vectors, memories))[:, None]
 
 
 @dataclass(frozen=True)
-class StoredRows:
-    """A request for every client's stored update from before the round. `split` reads the result.
+class StoredRows(_PerClient):
+    """A request for the update that each client had stored before this round, with one row per client.
 
     The server holds up to N rows at once. Only fedsim makes this request, when FedEx-LoRA changes the base weights.
     """
 
-    of: ClassVar[str] = DELTA
+    of = DELTA
     over: ClassVar[Literal["all memories"]] = "all memories"
     reads: ClassVar[bool] = True
     cohort_memory: ClassVar[str] = DELTA
@@ -490,28 +468,24 @@ class StoredRows:
 
     @staticmethod
     def split(result: Vector) -> tuple[_Ids, Vector]:
-        """Return the ascending ids (k,) and the rows (k, d) of a result."""
+        """Split the server's combined result into the ascending client ids (k,) and their stored updates (k, d)."""
         return result[:, 0].astype(np.int64), result[:, 1:]
 
     def at(self, places: npt.NDArray[Any]) -> StoredRows:
-        """Return the request itself, because it is the same for all clients."""
+        """Return the request unchanged, because it has no per-client coefficients to select from."""
         return self
 
     def add(self, total: Total, terms: BatchContribution) -> Total:
-        """Append the memories of a batch to a node's running total."""
-        seen, rows = terms.memories[DELTA]
-        return self.add_absent(total, terms.clients[seen], seen, rows)
+        """Append the stored updates of a batch of participants to the rows collected so far."""
+        positions, rows = terms.memories[DELTA]
+        return self.add_absent(total, terms.clients[positions], positions, rows)
 
     def add_absent(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
-        """Append the memories (k, d) of clients (k,) that did not deliver."""
-        return _PerClient._append_rows(total, clients, rows)
-
-    def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
-        """Return a node's reply, in which each row starts with its client's id."""
-        return np.concatenate(total or [np.zeros((0, 1 + size))])
+        """Append the stored updates `rows` of absent clients to the rows collected so far."""
+        return self._append_rows(total, clients, rows)
 
     def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
-        """Return the rows of the nodes' replies in ascending order of clients."""
+        """Merge the stored updates of all replies and sort them by client id, which stays in the first column."""
         rows = self.finish([*replies], size)
         return rows[np.argsort(rows[:, 0])]
 
@@ -523,7 +497,7 @@ Sent = Asked | StoredRows
 
 
 def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> Sent:
-    """Rebuild a request from its `options`, taking its `coefficients` from an iterator.
+    """Rebuild a sum request on a worker from its serialized fields and an iterator over its coefficient arrays.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
     >>> restore_request(request.options, iter(request.coefficients)).same(request, coarse=True)
@@ -551,14 +525,14 @@ def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
     """
     term: Vector = np.einsum("i,ij->j", coefficients, rows)  # The last bits of `@` depend on the number of threads.
     if total is None:
-        return term  # einsum starts from 0 itself, so 0 + term would have the same bits.
+        return term  # einsum starts from 0 itself, so 0 + term would be bitwise identical.
     total += term
     return total
 
 
 def create_zero_sums(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
-    """Return each request's result without clients, for a model with `size` parameters and `buffers` buffer entries."""
-    return {name: one.combine([], size, buffers) for name, one in asked.items()}
+    """Return the result of each sum request for a round without participants: zeros, or an array without rows."""
+    return {name: request.combine([], size, buffers) for name, request in asked.items()}
 
 
 COHORT = "cohort"
@@ -568,13 +542,14 @@ CORRECTION = "correction:"
 
 @dataclass(frozen=True)
 class SumPlan:
-    """The requests that are sent to the nodes in a round.
+    """The sums that the server requests from the nodes (groups of clients) in one round, without duplicates.
 
     Attributes
     ----------
-    sent : the requests without duplicates, by name.
-    source : for each original request, the name of the sent one that answers it.
-    cohort : (name, factor) such that sum_S delta_i = factor * sums[name]; None if that sum is not needed.
+    requests : the distinct requests, by name.
+    answered_by : for each name that the strategy used, the name of the distinct request that gives its result.
+    cohort_sum : (name, factor) such that factor * sums[name] is the plain sum of the participants' updates. None if
+        that sum is not needed.
     """
 
     sent: Mapping[str, Sent]
@@ -582,48 +557,49 @@ class SumPlan:
     cohort: tuple[str, float] | None
 
     def split_by_requester(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
-        """Return the sums of the rule and those of its correction, by the names that each gave them."""
+        """Split a round's sums into those that the aggregation rule requested and those of its drift correction."""
         rule: dict[str, Vector] = {}
         correction: dict[str, Vector] = {}
         for name, source in self.source.items():
-            whose = correction if name.startswith(CORRECTION) else rule
-            whose[name.removeprefix(CORRECTION)] = sums[source]
+            target = correction if name.startswith(CORRECTION) else rule
+            target[name.removeprefix(CORRECTION)] = sums[source]
         return rule, correction
 
     @property
     def needs_all_nodes(self) -> bool:
         """Whether nodes without participants must also reply, because a sum covers all stored updates."""
-        return any(one.over == "all memories" for one in self.sent.values())
+        return any(request.over == "all memories" for request in self.sent.values())
 
     @property
     def vectors(self) -> int:
-        """The number of vectors of length d that a client sends: its update, and the others that are summed."""
-        names = {DELTA, *(one.of for one in self.sent.values())} - {BUFFERS}
+        """The number of model-sized vectors that each client uploads: its update, plus any others that are summed."""
+        names = {DELTA, *(request.of for request in self.sent.values())} - {BUFFERS}
         return sum(not name.startswith((LOST, UNSENT)) for name in names)
 
 
 def plan_sums(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool) -> SumPlan:
-    """Decide which requests to send for a cohort of `size` clients.
+    """Remove duplicates from a strategy's sum requests, and return the plan for a round with `size` participants.
 
     Parameters
     ----------
-    coarse : memories are coarser than float32, so that a `stored` update differs from the update itself.
-    variance : sum_S delta_i is needed. It is derived from a proportional sum if there is one, and requested otherwise.
+    rounds_stored : whether stored updates are rounded to less than float32, so that they differ from the sent ones.
+    needs_cohort_sum : whether the plain sum of the participants' updates is needed. It is derived from a proportional
+        sum if there is one, and requested otherwise.
     """
     sent: dict[str, Asked] = {}
     source: dict[str, str] = {}
-    for name, given in asked.items():
-        if not coarse and given.of.startswith(LOST):
+    for name, original in asked.items():
+        if not coarse and original.of.startswith(LOST):
             continue
-        wanted = given.in_float64()
-        twin = next((other for other, known in sent.items() if wanted.same(known, coarse=coarse)), None)
-        source[name] = twin or name
-        if twin is None:
-            sent[name] = wanted
+        request = original.in_float64()
+        duplicate = next((other for other, planned in sent.items() if request.same(planned, coarse=coarse)), None)
+        source[name] = duplicate or name
+        if duplicate is None:
+            sent[name] = request
     if not variance or size == 0:
         return SumPlan(sent, source, None)
-    for name, known in sent.items():
-        weight = known.uniform_weight(coarse=coarse)
+    for name, planned in sent.items():
+        weight = planned.uniform_weight(coarse=coarse)
         if weight is not None:
             return SumPlan(sent, source, (name, 1.0 / weight))
     sent[COHORT] = LinearSum(np.ones(size))
@@ -631,35 +607,38 @@ def plan_sums(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: 
 
 
 def group_by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[tuple[int, _Ids]]:
-    """Return (node, positions of its clients), both ascending, for the nodes that have clients or for all nodes."""
-    home = clients % num_nodes
-    order = home.argsort(kind="stable")  # A stable sort keeps the ids of each node ascending.
-    ends = [0, *accumulate(np.bincount(home, minlength=num_nodes).tolist())]
+    """Group clients by the node that trains them. Return (node, positions in `clients`) pairs in ascending order."""
+    nodes = clients % num_nodes
+    order = nodes.argsort(kind="stable")  # A stable sort keeps the ids of each node ascending.
+    ends = [0, *accumulate(np.bincount(nodes, minlength=num_nodes).tolist())]
     return [(node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if everywhere or end > first]
 
 
 def select_node_share(asked: Sent, places: _Ids, everyone: _Ids) -> Sent:
-    """Return a node's part of a request, given its clients' `places` in the cohort and all its clients."""
+    """Return the part of a sum request that concerns the clients of one node.
+
+    `places` are the positions of the node's participants in the cohort, and `everyone` holds all its client ids.
+    """
     return asked.at(everyone if asked.over == "all memories" else places)
 
 
 def reduce(parts: Sequence[Sums], asked: Mapping[str, Sent], size: int, buffers: int = 0) -> Sums:
-    """Combine the nodes' replies in the given order (ascending nodes), in float64. Without replies, sums are zero."""
-    return {name: one.combine([part[name] for part in parts], size, buffers) for name, one in asked.items()}
+    """Combine the partial sums of all nodes in float64, in the given order. Without replies, the sums are zero."""
+    return {name: request.combine([part[name] for part in parts], size, buffers) for name, request in asked.items()}
 
 
 def join(reply: Vector, later: Vector) -> Vector:
-    """Join a node's two partial replies to a request: for its first clients, and for its later ones."""
+    """Join two replies to one request for different clients of a node: add sums, and concatenate per-client rows."""
     return reply + later if reply.ndim == 1 else np.concatenate([reply, later])
 
 
 Statistics = Mapping[str, float]
 NOTHING: Statistics = {}
-"""Empty statistics. Adding them with `add` changes nothing."""
+"""Empty statistics. Adding them to other statistics changes nothing."""
 
 
 def add(one: Statistics, other: Statistics) -> dict[str, float]:
-    """Add two statistics name by name.
+    """Add two mappings of statistics, such as client counts and losses, key by key.
 
     >>> add({"clients": 2, "loss": 1.5}, {"clients": 1})
     {'clients': 3, 'loss': 1.5}
@@ -673,8 +652,8 @@ def add_exactly(parts: Iterable[Statistics]) -> dict[str, float]:
     >>> add_exactly([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
     {'x': 1.0}
     """
-    found: dict[str, list[float]] = {}
+    values_by_name: dict[str, list[float]] = {}
     for part in parts:
         for name, value in part.items():
-            found.setdefault(name, []).append(value)
-    return {name: fsum(values) for name, values in found.items()}
+            values_by_name.setdefault(name, []).append(value)
+    return {name: fsum(values) for name, values in values_by_name.items()}

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, make_dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
 
 from fedsim.core.state import UnsavableError, flatten, pack_state, restore
+from fedsim.renamed import RENAMED
 
 
 class Pair(NamedTuple):
@@ -89,3 +90,19 @@ def test_what_no_checkpoint_can_hold_is_named(own: Any, said: str) -> None:
 def test_a_part_that_begins_as_nothing_may_become_a_dataclass() -> None:
     found = restore(Held(None), pack_state(Held({"one": Held(np.ones(2), 1)}, 3)))
     assert same(found, Held({"one": Held(np.ones(2), 1)}, 3))
+
+
+@dataclass(frozen=True)
+class Twin:
+    """Has the same fields as `Held`, so that a lookup by fields is ambiguous."""
+
+    own: Any
+    count: int = 0
+
+
+def test_renamed_dataclass_is_found_by_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    saved = pack_state([make_dataclass("OldTwin", [(field.name, Any) for field in fields(Twin)])(1.5, 2)])
+    with pytest.raises(TypeError):
+        restore([], saved, [__name__])
+    monkeypatch.setitem(RENAMED, __name__, {"OldTwin": "Twin"})
+    assert restore([], saved, [__name__]) == [Twin(1.5, 2)]

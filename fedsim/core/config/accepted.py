@@ -12,7 +12,10 @@ _old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 @contextmanager
 def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
-    """Treat input as that of a run that has already started. `old_release` means it started in release 0.1 or 0.2."""
+    """Skip newer validation rules inside this block, because the input belongs to a run that has already started.
+
+    `old_release` means that the run started in release 0.1 or 0.2, whose way of reading files then applies.
+    """
     token, old_token = _accepted.set(True), _old_release.set(old_release or _old_release.get())
     try:
         yield
@@ -22,7 +25,7 @@ def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
 
 
 def is_accepted() -> bool:
-    """Return whether the input belongs to a run that has already begun."""
+    """Return whether the scenario being read belongs to a run that has already started, so newer checks are off."""
     return _accepted.get()
 
 

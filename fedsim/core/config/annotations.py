@@ -15,8 +15,8 @@ def get_union_members(annotation: Any) -> Sequence[Any]:
     """
     origin = get_origin(annotation)
     if origin is Annotated:
-        inner, *marks = get_args(annotation)
-        return [Annotated[(arm, *marks)] for arm in get_union_members(inner)]
+        inner, *metadata = get_args(annotation)
+        return [Annotated[(member, *metadata)] for member in get_union_members(inner)]
     return get_args(annotation) if origin in (Union, UnionType) else [annotation]
 
 
@@ -31,13 +31,13 @@ def get_item_type(annotation: Any, key: str) -> Any:
     ... )
     (<class 'int'>, <class 'str'>, <class 'float'>, typing.Any)
     """
-    for arm in get_union_members(annotation):
-        bare = get_args(arm)[0] if get_origin(arm) is Annotated else arm
-        parts = get_args(bare)
+    for member in get_union_members(annotation):
+        bare = get_args(member)[0] if get_origin(member) is Annotated else member
+        arguments = get_args(bare)
         if get_origin(bare) in (dict, Mapping):
-            return parts[1]
-        if get_origin(bare) is tuple and parts[-1:] != (...,):
-            return parts[int(key)] if key.isdecimal() and int(key) < len(parts) else Any
-        if parts and get_origin(bare) in (list, tuple, Sequence):
-            return parts[0]
+            return arguments[1]
+        if get_origin(bare) is tuple and arguments[-1:] != (...,):
+            return arguments[int(key)] if key.isdecimal() and int(key) < len(arguments) else Any
+        if arguments and get_origin(bare) in (list, tuple, Sequence):
+            return arguments[0]
     return Any

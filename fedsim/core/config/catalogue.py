@@ -23,7 +23,7 @@ def discover(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]
     package, path : the package's `__name__` and `__path__`.
     key : the field that holds the name.
     """
-    found: dict[str, type[Any]] = {}
+    classes: dict[str, type[Any]] = {}
     for module in iter_modules(path):
         if module.ispkg:
             continue
@@ -31,8 +31,8 @@ def discover(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]
             if is_dataclass(member):
                 tag = next((f.default for f in fields(member) if f.name == key), None)
                 if isinstance(tag, str) and tag.replace("-", "_") == module.name:
-                    found[tag] = member
-    return dict(sorted(found.items()))
+                    classes[tag] = member
+    return dict(sorted(classes.items()))
 
 
 def lazy_catalogue(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:

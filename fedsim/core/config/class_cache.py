@@ -21,6 +21,6 @@ def cache_per_class(function: Callable[[type], T]) -> _lru_cache_wrapper[T]:
 
 
 def clear_class_caches() -> None:
-    """Clear all caches. A config class built for a Python object keeps that object alive, and it may be very large."""
+    """Clear all per-class caches, so that they no longer keep large user objects, such as datasets, in memory."""
     for cached in _caches:
         cached.cache_clear()

@@ -6,24 +6,24 @@ from typing import Any, Self
 
 
 class TracksExplicitKeys:
-    """Mixin for a frozen config that records which keys were set, for use in `__post_init__` and `problems`.
+    """A mixin for frozen config dataclasses that records which keys the user set explicitly.
 
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, kw_only=True)
-    ... class Tea(TracksExplicitKeys):
-    ...     sugar: int = 0
-    >>> Tea().was_set("sugar"), Tea(sugar=0).was_set("sugar")
+    ... class Optimizer(TracksExplicitKeys):
+    ...     momentum: float = 0.0
+    >>> Optimizer().was_set("momentum"), Optimizer(momentum=0.0).was_set("momentum")
     (False, True)
     """
 
-    _written: frozenset[str] = frozenset()
+    _explicit_keys: frozenset[str] = frozenset()
 
-    def __new__(cls, **given: Any) -> Self:
-        """Record the given keys. The dataclass's `__init__` sets their values."""
+    def __new__(cls, **options: Any) -> Self:
+        """Create the config and record the names of the keyword arguments. `__init__` sets their values."""
         config = super().__new__(cls)
-        object.__setattr__(config, "_written", frozenset(given))
+        object.__setattr__(config, "_explicit_keys", frozenset(options))
         return config
 
     def was_set(self, key: str) -> bool:
-        """Return whether a key was set explicitly."""
-        return key in self._written
+        """Return whether the user set a config key explicitly, even to its default value."""
+        return key in self._explicit_keys

@@ -1,8 +1,8 @@
 """Find, resolve and hash the input files that a config refers to.
 
-A field of type `InputPath` is resolved relative to the scenario's folder, with `~` expanded, and the file's content
-becomes part of the run's identity. If the path is a folder, the config's method `inputs(folder)` lists the files that
-it reads. They are keyed by role instead of by file name, so that renaming one does not change the identity.
+A field of type `InputPath` is resolved relative to the scenario's folder, with `~` expanded. The file's content becomes
+part of the hash that identifies the run. If the path is a folder, the config's method `inputs(folder)` lists the files
+that it reads. Each file has a role, a name that says what it is for, so renaming the file does not change the hash.
 """
 
 from __future__ import annotations
@@ -49,7 +49,14 @@ InputPath = Annotated[str, Reads()]
 
 @dataclass(frozen=True)
 class InputFile:
-    """An input file: the config key that names it, its name within that key's folder (its role), and its path."""
+    """An input file of a run.
+
+    Attributes
+    ----------
+    key : the config key that names the file or its folder.
+    role : the file's purpose among the files of that key. Empty if the key names a single file.
+    path : the location of the file.
+    """
 
     key: tuple[str, ...]
     role: str
@@ -58,7 +65,11 @@ class InputFile:
 
 @dataclass(frozen=True)
 class HashedInput:
-    """An input file with the hash of its content. `signature` is None if the file changed too recently to trust it."""
+    """An input file of a run, with the SHA-256 hash of its content.
+
+    `signature` holds the file's size and timestamps, which show whether it must be hashed again. It is None if the file
+    changed too recently to trust them.
+    """
 
     key: tuple[str, ...]
     role: str
@@ -71,38 +82,38 @@ class HashedInput:
 
     @property
     def is_tree(self) -> bool:
-        """Whether this input is a whole folder."""
+        """Whether this input is a whole folder rather than a single file."""
         return self.role.endswith(TREE)
 
     @property
     def is_copied(self) -> bool:
-        """Whether this input is copied to other machines and to buckets. Folders and downloads are only hashed."""
+        """Whether this input is copied to other machines and to cloud storage. Folders and downloads are not."""
         return not self.is_tree and not self.role.startswith(DOWNLOADED)
 
 
-_sent: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
+_transfer: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
 
 
 @contextmanager
 def using_transferred_files(root: str | os.PathLike[str], home: str) -> Iterator[None]:
-    """Read input files from the copies that another machine sent. They lie under `root`, at their original paths.
+    """Inside this block, read input files from the copies that another machine sent.
 
-    `home` is the home folder on that machine.
+    The copies are under `root`, at their original paths. `home` is the home folder on the sending machine.
     """
-    token = _sent.set((os.fspath(root), home))
+    token = _transfer.set((os.fspath(root), home))
     try:
         yield
     finally:
-        _sent.reset(token)
+        _transfer.reset(token)
 
 
 def resolve_local_path(path: str | os.PathLike[str]) -> str:
-    """Return the local path of a file: that of its transferred copy if there is one, and otherwise `path` itself."""
-    given, sent = os.fspath(path), _sent.get()
-    if sent is None:
-        return given
-    copy = sent[0] + os.path.abspath(given)  # os.path.join would drop the prefix before an absolute path
-    return copy if os.path.exists(copy) else given
+    """Return the path of a file's local copy if another machine sent one, and otherwise `path` itself."""
+    text, transfer = os.fspath(path), _transfer.get()
+    if transfer is None:
+        return text
+    copy = transfer[0] + os.path.abspath(text)  # os.path.join would drop the prefix before an absolute path
+    return copy if os.path.exists(copy) else text
 
 
 def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") -> Path:
@@ -111,14 +122,14 @@ def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") 
     >>> str(place_of("a/b.csv", "/data")), str(place_of("/b.csv", "/data"))
     ('/data/a/b.csv', '/b.csv')
     """
-    given, sent = os.fspath(path), _sent.get()
-    if sent is not None and (given == "~" or given.startswith("~/")):
-        given = sent[1] + given[1:]
-    return Path(resolve_local_path(Path(folder, os.path.expanduser(given))))
+    text, transfer = os.fspath(path), _transfer.get()
+    if transfer is not None and (text == "~" or text.startswith("~/")):
+        text = transfer[1] + text[1:]
+    return Path(resolve_local_path(Path(folder, os.path.expanduser(text))))
 
 
 def get_input_marker(annotation: Any) -> Reads | None:
-    """Return the `Reads` marker of a type, or None if it is not an input path. `Path` always is one.
+    """Return the marker that declares a type to be the path of an input file, or None. `Path` counts as marked.
 
     >>> get_input_marker(InputPath | None), get_input_marker(str), get_input_marker(list[InputPath])
     (Reads(or_name=False), None, None)
@@ -143,14 +154,17 @@ def iterate_input_files(
 ) -> Iterator[InputFile]:
     """Yield every input file of a config and its nested configs. `annotation` is the type of the enclosing field."""
     if is_dataclass(config) and not isinstance(config, type):
-        named: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
-        for one in fields(config):
-            where = (*key, one.name)
-            if one.name in named:
-                yield from (InputFile(where, role, path) for role, path in named[one.name].items())
-            elif not one.metadata.get("internal"):
+        listed: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
+        for config_field in fields(config):
+            field_key = (*key, config_field.name)
+            if config_field.name in listed:
+                yield from (InputFile(field_key, role, path) for role, path in listed[config_field.name].items())
+            elif not config_field.metadata.get("internal"):
                 yield from iterate_input_files(
-                    getattr(config, one.name), folder, where, get_field_types(type(config))[one.name]
+                    getattr(config, config_field.name),
+                    folder,
+                    field_key,
+                    get_field_types(type(config))[config_field.name],
                 )
     elif isinstance(config, Mapping):
         for name, value in config.items():
@@ -161,8 +175,8 @@ def iterate_input_files(
                 yield from iterate_input_files(
                     value, folder, (*key, str(number)), get_item_type(annotation, str(number))
                 )
-    elif isinstance(found := placed(config, annotation, folder), Path):
-        yield InputFile(key, "", found)
+    elif isinstance(resolved := placed(config, annotation, folder), Path):
+        yield InputFile(key, "", resolved)
 
 
 def placed(value: Any, annotation: Any, folder: str) -> Any:
@@ -174,16 +188,18 @@ def placed(value: Any, annotation: Any, folder: str) -> Any:
     if not _may_hold_paths(annotation):
         return value
     if isinstance(value, str | Path):
-        mark, found = get_input_marker(annotation), place_of(value, folder)
-        return value if mark is None or (mark.or_name and not found.is_file()) else found
+        mark, path = get_input_marker(annotation), place_of(value, folder)
+        return value if mark is None or (mark.or_name and not path.is_file()) else path
     if isinstance(value, Mapping):
         return {name: placed(inner, get_item_type(annotation, name), folder) for name, inner in value.items()}
     if isinstance(value, list | tuple):
-        return type(value)(placed(one, get_item_type(annotation, str(k)), folder) for k, one in enumerate(value))
+        return type(value)(placed(item, get_item_type(annotation, str(k)), folder) for k, item in enumerate(value))
     if is_dataclass(value) and not isinstance(value, type):
-        kinds = {one.name: get_field_types(type(value))[one.name] for one in fields(value) if one.init}
-        held = {name: kind for name, kind in kinds.items() if _may_hold_paths(kind)}
-        return replace(value, **{name: placed(getattr(value, name), kind, folder) for name, kind in held.items()})
+        types = {f.name: get_field_types(type(value))[f.name] for f in fields(value) if f.init}
+        path_fields = {name: kind for name, kind in types.items() if _may_hold_paths(kind)}
+        return replace(
+            value, **{name: placed(getattr(value, name), kind, folder) for name, kind in path_fields.items()}
+        )
     return value
 
 
@@ -194,25 +210,29 @@ def _may_hold_paths(annotation: Any) -> bool:
 
 
 def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInput:
-    """Hash an input file or folder.
+    """Hash the content of an input file or folder.
 
-    It is not read again if its signature matches an entry of `known` or an earlier call in this process.
+    The content is not read again if its size and timestamps match an entry of `known` or an earlier call.
 
     Raises
     ------
     ScenarioError : the input cannot be read, or it keeps changing.
     """
-    path, sent = os.path.abspath(file.path), _sent.get()
-    if sent is not None:  # record the path that the file has on the original machine
-        path = path.removeprefix(sent[0])
-    place, signed = resolve_local_path(path), _read_folder_signature if file.role.endswith(TREE) else read_signature
+    path, transfer = os.path.abspath(file.path), _transfer.get()
+    if transfer is not None:  # record the path that the file has on the original machine
+        path = path.removeprefix(transfer[0])
+    local_path, read = resolve_local_path(path), _read_folder_signature if file.role.endswith(TREE) else read_signature
     try:
         for _ in range(ATTEMPTS):
-            now = signed(place)
-            before = (one.sha256 for one in known if one.path == path and one.signature == now)
-            digest = next(before, None) or (_kept_sha256 if _is_settled(now) else _hash_path)(place, now)
-            if signed(place) == now:  # otherwise it changed while it was being read
-                return HashedInput(file.key, file.role, path, digest, now if _is_settled(now) else None)
+            signature = read(local_path)
+            known_hashes = (entry.sha256 for entry in known if entry.path == path and entry.signature == signature)
+            digest = next(known_hashes, None) or (
+                _hash_path_cached if _has_reliable_timestamps(signature) else _hash_path
+            )(local_path, signature)
+            if read(local_path) == signature:  # otherwise it changed while it was being read
+                return HashedInput(
+                    file.key, file.role, path, digest, signature if _has_reliable_timestamps(signature) else None
+                )
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise ScenarioError(f"{'.'.join(file.key)}: {path} cannot be read: {reason}") from error
@@ -220,20 +240,20 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
 
 
 def read_signature(path: str) -> Signature:
-    """Return a file's `Signature`. Raises OSError if the path is not a regular file."""
-    found = os.stat(path)
-    if not S_ISREG(found.st_mode):
+    """Return a file's size, modification and change times, and inode. Raise OSError if it is not a regular file."""
+    stat = os.stat(path)
+    if not S_ISREG(stat.st_mode):
         raise OSError("it is not a regular file")
-    return found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino
+    return stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino
 
 
 def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
     """Yield the relative paths of all files below a folder, sorted by name. Hidden files and folders are skipped."""
     with os.scandir(folder) as entries:
-        found = sorted(
+        listing = sorted(
             (entry.name, entry.is_dir()) for entry in entries if not entry.name.startswith((".", "__MACOSX"))
         )
-    for name, is_folder in found:
+    for name, is_folder in listing:
         if is_folder:
             yield from iterate_files(os.path.join(folder, name), f"{prefix}{name}/")
         else:
@@ -241,48 +261,48 @@ def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
 
 
 def _read_folder_signature(folder: str) -> Signature:
-    """Return the total size and the latest times of the files below a folder, and a hash of their signatures."""
+    """Return the total size and the latest timestamps of the files below a folder, and a hash of all their stats."""
     size = changed = touched = 0
-    found = sha256()
+    hasher = sha256()
     for name in iterate_files(folder):
         try:
-            one = read_signature(os.path.join(folder, name))
+            signature = read_signature(os.path.join(folder, name))
         except OSError as error:
             raise OSError(f"{name}: {error.strerror or error}") from error
-        size, changed, touched = size + one[0], max(changed, one[1]), max(touched, one[2])
-        found.update(os.fsencode(f"{name}\0{one}"))
-    return size, changed, touched, int.from_bytes(found.digest()[:6])
+        size, changed, touched = size + signature[0], max(changed, signature[1]), max(touched, signature[2])
+        hasher.update(os.fsencode(f"{name}\0{signature}"))
+    return size, changed, touched, int.from_bytes(hasher.digest()[:6])
 
 
-def _is_settled(found: Signature) -> bool:
-    return time.time_ns() - max(found[1], found[2]) > SETTLED_NS
+def _has_reliable_timestamps(signature: Signature) -> bool:
+    return time.time_ns() - max(signature[1], signature[2]) > SETTLED_NS
 
 
-def _hash_path(path: str, state: Signature) -> str:
+def _hash_path(path: str, signature: Signature) -> str:
     if os.path.isdir(path):
-        found = sha256()
+        hasher = sha256()
         for name in iterate_files(path):
-            found.update(os.fsencode(f"{name}\0{_hash_path(os.path.join(path, name), state)}"))
-        return found.hexdigest()
+            hasher.update(os.fsencode(f"{name}\0{_hash_path(os.path.join(path, name), signature)}"))
+        return hasher.hexdigest()
     with open(path, "rb") as stream:
         return file_digest(stream, "sha256").hexdigest()
 
 
-_kept_sha256 = lru_cache(maxsize=1024)(_hash_path)  # keyed by path and signature, so a changed file is read again
+_hash_path_cached = lru_cache(maxsize=1024)(_hash_path)  # keyed by path and signature, so a changed file is read again
 
 
 def require_unchanged(
     before: Sequence[HashedInput], now: Sequence[HashedInput] | None = None, since: str = "while it was read"
 ) -> None:
-    """Raise InputsChangedError if the files `now` differ from `before`. If `now` is None, hash them again."""
+    """Raise InputsChangedError if the input files `now` differ from `before`. If `now` is None, hash them again."""
     lines = describe_input_changes(before, rehash_inputs(before) if now is None else now)
     if lines:
         raise InputsChangedError("\n".join(f"{line}; it changed {since}" for line in lines))
 
 
 def rehash_inputs(inputs: Sequence[HashedInput]) -> tuple[HashedInput, ...]:
-    """Hash the same files again. Raises ScenarioError if one is no longer readable."""
-    return tuple(hash_input(InputFile(one.key, one.role, Path(one.path)), (one,)) for one in inputs)
+    """Hash a run's input files again. Raise ScenarioError if a file is no longer readable."""
+    return tuple(hash_input(InputFile(entry.key, entry.role, Path(entry.path)), (entry,)) for entry in inputs)
 
 
 def describe_input_changes(before: Sequence[HashedInput], now: Sequence[HashedInput]) -> list[str]:
@@ -294,18 +314,18 @@ def describe_input_changes(before: Sequence[HashedInput], now: Sequence[HashedIn
     ... )
     ['data.path: /d.npz: sha256 was aaaaaaaa, is bb']
     """
-    old, new = ({(one.key, one.role): one for one in inputs} for inputs in (before, now))
+    old, new = ({(entry.key, entry.role): entry for entry in inputs} for inputs in (before, now))
     lines = []
-    for place, one in old.items():
-        other = new.get(place)
+    for identity, entry in old.items():
+        other = new.get(identity)
         if other is None:
-            lines.append(f"{one}: is no longer an input of the run (its sha256 was {one.sha256[:8]})")
-        elif other.sha256 != one.sha256:
-            moved = f" (was {one.path})" if other.path != one.path else ""
-            lines.append(f"{other}{moved}: sha256 was {one.sha256[:8]}, is {other.sha256[:8]}")
+            lines.append(f"{entry}: is no longer an input of the run (its sha256 was {entry.sha256[:8]})")
+        elif other.sha256 != entry.sha256:
+            moved = f" (was {entry.path})" if other.path != entry.path else ""
+            lines.append(f"{other}{moved}: sha256 was {entry.sha256[:8]}, is {other.sha256[:8]}")
     lines += [
-        f"{one}: is a new input of the run (its sha256 is {one.sha256[:8]})"
-        for place, one in new.items()
-        if place not in old
+        f"{entry}: is a new input of the run (its sha256 is {entry.sha256[:8]})"
+        for identity, entry in new.items()
+        if identity not in old
     ]
     return lines

@@ -1,4 +1,4 @@
-"""A config as plain values: dicts, lists and scalars."""
+"""Convert config objects to dicts, lists and scalars, and compare them with stored configs."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ keep their identity. The default must give the behavior that the class had witho
 
 
 def plain_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
-    """Return a config as dicts, lists and scalars.
+    """Convert a config object to nested dicts, lists and scalars.
 
-    `later=False` omits `LATER` keys that have their default value. `preset=False` omits values implied by a preset.
+    `later=False` omits keys that were added after a release and have their default value. `preset=False` omits values
+    that the config's preset implies.
     """
     if is_dataclass(value) and not isinstance(value, type):
-        known = {f.name: f for f in fields(value)}
+        fields_by_name = {f.name: f for f in fields(value)}
         return {
             name: plain_value(inner, later=later, preset=preset)
             for name, inner in options(value, preset=preset).items()
-            if later or not _is_default(known[name], inner)
+            if later or not _is_new_key_at_default(fields_by_name[name], inner)
         }
     if isinstance(value, Mapping):
         return {key: plain_value(inner, later=later, preset=preset) for key, inner in value.items()}
@@ -41,16 +42,16 @@ def options(config: Any, *, preset: bool = False) -> dict[str, Any]:
 
     >>> from dataclasses import dataclass
     >>> @dataclass
-    ... class Tea:
-    ...     preset: str = "black"
-    ...     sugar: int = 2
-    ...     preset_values = {"sugar": 2}
-    >>> options(Tea()), options(Tea(sugar=0)), options(Tea(), preset=True)
-    ({'preset': 'black'}, {'preset': 'black', 'sugar': 0}, {'preset': 'black', 'sugar': 2})
+    ... class Sgd:
+    ...     preset: str = "fast"
+    ...     lr: float = 0.5
+    ...     preset_values = {"lr": 0.5}
+    >>> options(Sgd()), options(Sgd(lr=0.1)), options(Sgd(), preset=True)
+    ({'preset': 'fast'}, {'preset': 'fast', 'lr': 0.1}, {'preset': 'fast', 'lr': 0.5})
     """
-    said = {} if preset else getattr(config, "preset_values", {})
-    held = {f.name: getattr(config, f.name) for f in fields(config) if f.init and not f.metadata.get("internal")}
-    return {name: value for name, value in held.items() if name not in said or value != said[name]}
+    implied = {} if preset else getattr(config, "preset_values", {})
+    values = {f.name: getattr(config, f.name) for f in fields(config) if f.init and not f.metadata.get("internal")}
+    return {name: value for name, value in values.items() if name not in implied or value != implied[name]}
 
 
 def format_short_value(value: Any) -> str:
@@ -65,8 +66,8 @@ def format_short_value(value: Any) -> str:
         return f"{value:g}"
     if isinstance(value, tuple) and len(value) > 4:
         return f"[{len(value)} values]"
-    word = getattr(value, "kind", getattr(value, "name", None))
-    return word if isinstance(word, str) else str(plain_value(value))
+    name = getattr(value, "kind", getattr(value, "name", None))
+    return name if isinstance(name, str) else str(plain_value(value))
 
 
 def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
@@ -85,10 +86,10 @@ def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> boo
     if is_dataclass(value) and not isinstance(value, type):
         if not isinstance(stored, Mapping):
             return False
-        known, held = {f.name: f for f in fields(value)}, options(value, preset=True)
-        return stored.keys() <= held.keys() and all(
-            matches_stored(inner, stored[name]) if name in stored else inner == _get_field_default(known[name])
-            for name, inner in held.items()
+        fields_by_name, values = {f.name: f for f in fields(value)}, options(value, preset=True)
+        return stored.keys() <= values.keys() and all(
+            matches_stored(inner, stored[name]) if name in stored else inner == _get_field_default(fields_by_name[name])
+            for name, inner in values.items()
             if name not in ignore
         )
     if isinstance(value, Mapping):
@@ -103,5 +104,5 @@ def _get_field_default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def _is_default(field: Field[Any], value: Any) -> bool:
+def _is_new_key_at_default(field: Field[Any], value: Any) -> bool:
     return bool(field.metadata.get("later") and value == _get_field_default(field))

@@ -17,7 +17,7 @@ T = TypeVar("T", bound=type)
 
 
 def field_name(key: str, fields: Container[str]) -> str:
-    """Return the field that a key refers to. A plugin's own field takes precedence over an alias.
+    """Return the config field for a key, resolving alternative spellings. A field with exactly that name wins.
 
     >>> field_name("normalize", ["normalise"]), field_name("normalize", ["normalise", "normalize"])
     ('normalise', 'normalize')
@@ -31,21 +31,21 @@ def respell(text: str) -> str:
     >>> respell("data.normalize.mean"), respell("fedavg:normalize=population")
     ('data.normalise.mean', 'fedavg:normalise=population')
     """
-    return re.sub(r"(?<=[.:])\w+", lambda word: ALIASES.get(word[0], word[0]), text)
+    return re.sub(r"(?<=[.:])\w+", lambda match: ALIASES.get(match[0], match[0]), text)
 
 
 def accept_aliases(cls: T) -> T:
-    """Let the constructor of a dataclass accept the alternative spellings as keywords."""
+    """Let the constructor of a dataclass accept alternative spellings, such as `normalize` for `normalise`."""
     original, fields = vars(cls)["__init__"], vars(cls)["__dataclass_fields__"]
 
     @wraps(original)
-    def init(self: Any, **given: Any) -> None:
-        for alias in ALIASES.keys() & given.keys():
+    def init(self: Any, **options: Any) -> None:
+        for alias in ALIASES.keys() & options.keys():
             name = field_name(alias, fields)
-            if name != alias and name in given:
+            if name != alias and name in options:
                 raise TypeError(f"{cls.__name__}() got both {alias} and {name}, which are the same option")
-            given[name] = given.pop(alias)
-        original(self, **given)
+            options[name] = options.pop(alias)
+        original(self, **options)
 
     type.__setattr__(cls, "__init__", init)
     return cls

@@ -13,18 +13,18 @@ from typing import Any, get_args
 
 @dataclass(frozen=True)
 class Tagged:
-    """Marks a union whose members are chosen by the value of `key`."""
+    """Marks a union of config classes, of which a scenario selects one by the value of `key`, such as `kind`."""
 
     key: str
 
     def get_tag(self, cls: type) -> str:
-        """Return the name that selects a member: the default of its field `key`."""
-        found = next(f.default for f in fields(cls) if f.name == self.key)
-        assert isinstance(found, str), f"{cls.__name__}.{self.key} needs a default"
-        return found
+        """Return the name by which a scenario selects a config class: the default value of its field `key`."""
+        tag = next(f.default for f in fields(cls) if f.name == self.key)
+        assert isinstance(tag, str), f"{cls.__name__}.{self.key} needs a default"
+        return tag
 
     def members(self, union: Any) -> dict[str, type]:
-        """Return the members of a union by their tags."""
+        """Return the config classes of a union, by the names that select them in a scenario."""
         return {self.get_tag(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
@@ -35,11 +35,11 @@ class Tagged:
 
 @dataclass(frozen=True)
 class OneOf(Tagged):
-    """Marks a field that accepts any config class of a catalog, selected by the value of `key`.
+    """Marks a field that accepts any config class from a catalog of built-ins, selected by the value of `key`.
 
-    Members are looked up on demand, because a catalog can grow and members can be nested. With an extension point, the
-    field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed package.
-    A bare name is shorthand for the mapping `{key: name}`.
+    The classes are looked up on demand, because a catalog can grow and configs can be nested. With an extension point,
+    the field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed
+    package. A bare name is short for the mapping `{key: name}`.
     """
 
     catalogue: Callable[[], Mapping[str, type]]
@@ -49,5 +49,5 @@ class OneOf(Tagged):
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
 
     def members(self, union: Any) -> dict[str, type]:
-        """Return the catalog's config classes by name."""
+        """Return the built-in config classes that the field accepts, by name."""
         return dict(self.catalogue())
