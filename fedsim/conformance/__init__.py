@@ -1,6 +1,11 @@
-"""The property checks behind `fedsim check`, for rules, corrections, participation, codecs and local training.
+"""The conformance checks behind `fedsim check`, for strategies, participation processes, codecs and local training.
 
-Each check is a function that returns a `Verdict`: whether the property holds, and what was observed.
+Each check is a function that takes a component and returns a `Verdict`: whether a property holds, and what was
+observed. You can call the checks from your own tests.
+
+>>> from fedsim.strategies.fedavg import FedAvg
+>>> all(check(FedAvg()).holds for check in LAWS)
+True
 """
 
 from fedsim.conformance import processes, work

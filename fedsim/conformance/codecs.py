@@ -7,7 +7,7 @@ from math import sqrt
 
 import numpy as np
 
-from fedsim.conformance.play import Verdict, not_applicable
+from fedsim.conformance.play import Verdict, named_check, not_applicable
 from fedsim.core import rng
 from fedsim.core.codec import Codec, Row
 
@@ -19,95 +19,102 @@ def _build_test_vectors(size: int = SIZE) -> list[Row]:
     return [*drawn.astype(np.float32), np.linspace(-1.0, 1.0, size, dtype=np.float32) ** 3]
 
 
-def _read(codec: Codec, vector: Row, draw: int) -> Row:
+def _compress(codec: Codec, vector: Row, draw: int) -> Row:
     return np.array(codec.code(vector.copy(), rng.stream(2, "codec laws", draw)))
 
 
+@named_check("Keyed")
 def is_keyed(codec: Codec) -> Verdict:
-    """Keyed: the same random key gives bitwise identical output, and the input vector is not modified."""
+    """Check that a codec gives identical output for the same seed, and does not modify its input."""
     for vector in _build_test_vectors():
-        given = vector.copy()
-        one, two = (np.array(codec.code(given, rng.stream(2, "codec laws", 7))) for _ in range(2))
-        if one.shape != vector.shape:
-            return Verdict("is_keyed", False, f"the output has shape {one.shape}, the input {vector.shape}")
-        if one.tobytes() != two.tobytes():
-            return Verdict("is_keyed", False, f"{one.tolist()}, then {two.tolist()}")
-        if given.tobytes() != vector.tobytes():
+        copy = vector.copy()
+        first, second = (np.array(codec.code(copy, rng.stream(2, "codec laws", 7))) for _ in range(2))
+        if first.shape != vector.shape:
+            return Verdict("is_keyed", False, f"the output has shape {first.shape}, the input {vector.shape}")
+        if first.tobytes() != second.tobytes():
+            return Verdict("is_keyed", False, f"two calls with one seed gave {first.tolist()} and {second.tolist()}")
+        if copy.tobytes() != vector.tobytes():
             return Verdict("is_keyed", False, "the codec modified its input vector")
-    return Verdict("is_keyed", True, "4 vectors, twice each")
+    return Verdict("is_keyed", True, "4 vectors gave the same output twice")
 
 
+@named_check("Finite")
 def is_finite(codec: Codec) -> Verdict:
-    """Finite: zeros decode to zeros, and finite input decodes to finite output."""
-    zeros = _read(codec, np.zeros(SIZE, np.float32), 1)
+    """Check that a codec decodes zeros to zeros, and finite input to finite output."""
+    zeros = _compress(codec, np.zeros(SIZE, np.float32), 1)
     if zeros.any():
         return Verdict("is_finite", False, f"zeros are decoded as {zeros.tolist()}")
     for scale in (1e-30, 1.0, 1e15):
-        read = _read(codec, _build_test_vectors()[0] * np.float32(scale), 1)
-        if not np.isfinite(read).all():
-            return Verdict("is_finite", False, f"at {scale:g}: {read.tolist()}")
+        decoded = _compress(codec, _build_test_vectors()[0] * np.float32(scale), 1)
+        if not np.isfinite(decoded).all():
+            return Verdict("is_finite", False, f"an input of magnitude {scale:g} is decoded as {decoded.tolist()}")
     return Verdict("is_finite", True, "finite for magnitudes from 1e-30 to 1e15")
 
 
+@named_check("Bytes")
 def check_message_sizes(codec: Codec) -> Verdict:
-    """Bytes: message sizes are positive integers that do not decrease with the vector's length."""
+    """Check that a codec's message sizes are positive integers that do not decrease with the vector's length."""
     sizes = [SIZE, 100, 1000, 10_000]
-    found = [codec.nbytes(size) for size in sizes]
-    sound = all(isinstance(one, int) and one > 0 for one in found) and found == sorted(found)
-    return Verdict("counts_bytes", sound, ", ".join(f"{size}: {one}" for size, one in zip(sizes, found, strict=True)))
+    counts = [codec.nbytes(size) for size in sizes]
+    is_valid = all(isinstance(count, int) and count > 0 for count in counts) and counts == sorted(counts)
+    return Verdict("counts_bytes", is_valid, f"vectors of lengths {sizes} take {counts} bytes")
 
 
+@named_check("Whole")
 def check_lossless(codec: Codec) -> Verdict:
-    """Whole: if the codec claims to be lossless for a length, the decoded vector is bitwise identical."""
+    """Check that a codec that claims to be lossless returns a bitwise identical vector."""
     if not codec.whole(SIZE):
         return not_applicable("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
-    same = all(_read(codec, vector, 1).tobytes() == vector.tobytes() for vector in _build_test_vectors())
-    return Verdict("passes_whole_vectors", same, "4 vectors")
+    same = all(_compress(codec, vector, 1).tobytes() == vector.tobytes() for vector in _build_test_vectors())
+    return Verdict("passes_whole_vectors", same, "compared 4 vectors before and after compression")
 
 
 @dataclass(frozen=True)
 class _DrawStatistics:
-    """The largest bias in standard errors, the mean relative squared error, and the standard error of that mean."""
+    """A random codec's largest bias in standard errors, and its mean relative squared error with standard error."""
 
-    off: float
-    loss: float
-    error: float
+    bias: float
+    squared_error: float
+    standard_error: float
 
 
 def _measure_draws(codec: Codec, vector: Row) -> _DrawStatistics:
-    reads = np.stack([_read(codec, vector, draw) for draw in range(DRAWS)]).astype(np.float64)
-    spread = reads.std(axis=0, ddof=1) / sqrt(DRAWS)
-    gap = np.abs(reads.mean(axis=0) - vector)
-    off = float((gap / np.maximum(spread, 1e-6 * np.abs(vector).max())).max())
-    losses = ((reads - vector) ** 2).sum(axis=1) / float((vector.astype(np.float64) ** 2).sum())
-    return _DrawStatistics(off, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
+    decoded_draws = np.stack([_compress(codec, vector, draw) for draw in range(DRAWS)]).astype(np.float64)
+    spread = decoded_draws.std(axis=0, ddof=1) / sqrt(DRAWS)
+    gap = np.abs(decoded_draws.mean(axis=0) - vector)
+    bias = float((gap / np.maximum(spread, 1e-6 * np.abs(vector).max())).max())
+    losses = ((decoded_draws - vector) ** 2).sum(axis=1) / float((vector.astype(np.float64) ** 2).sum())
+    return _DrawStatistics(bias, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
 
 
+@named_check("Unbiased")
 def is_unbiased_where_claimed(codec: Codec) -> Verdict:
-    """Unbiased: over 4,000 draws, the mean decoded vector is within 5 standard errors of the input in every entry."""
+    """Check that a codec that claims to be unbiased is so, within 5 standard errors over 4,000 draws."""
     if not codec.unbiased:
         return not_applicable("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
-    worst = max(_measure_draws(codec, vector).off for vector in _build_test_vectors())
+    worst = max(_measure_draws(codec, vector).bias for vector in _build_test_vectors())
     return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"the largest bias is {worst:.2f} standard errors")
 
 
+@named_check("Error")
 def has_its_variance(codec: Codec) -> Verdict:
-    """Error: the relative squared error over 4,000 draws is within the stated bound, up to 5 standard errors.
+    """Check that a codec's relative squared error is within its stated bound, up to 5 standard errors.
 
-    The bound is the codec's `variance`, or 1 minus its `contraction`, whichever is smaller.
+    The error is the mean over 4,000 draws. The bound is the codec's variance bound, or 1 minus its contraction factor,
+    whichever is smaller.
     """
     omega, delta = codec.variance(SIZE), codec.contraction(SIZE)
-    bounds = [one for one in (omega, None if delta is None else 1.0 - delta) if one is not None]
+    bounds = [bound for bound in (omega, None if delta is None else 1.0 - delta) if bound is not None]
     if not bounds:
         return not_applicable("has_its_variance", "the codec states no error bound")
     if delta is not None and not 0 < delta <= 1:
         return Verdict("has_its_variance", False, f"the contraction must be in (0, 1], got {delta:g}")
-    found = [_measure_draws(codec, vector) for vector in _build_test_vectors()]
-    excess = max(one.loss - DEVIATIONS * one.error for one in found)
+    results = [_measure_draws(codec, vector) for vector in _build_test_vectors()]
+    excess = max(result.squared_error - DEVIATIONS * result.standard_error for result in results)
     return Verdict(
         "has_its_variance",
         excess <= min(bounds) + 1e-9,
-        f"relative squared error {max(one.loss for one in found):.3g}, bound {min(bounds):.3g}",
+        f"relative squared error {max(result.squared_error for result in results):.3g}, bound {min(bounds):.3g}",
     )
 
 

@@ -13,107 +13,132 @@ from fedsim.conformance.play import (
     build_hook_inputs,
     draw_bernoulli_cohorts,
     draw_single_client_cohorts,
+    named_check,
     not_applicable,
     play,
 )
 from fedsim.core import Rule
 from fedsim.core.client_hooks import Trained
 
-ROUNDS, NEAR = 1500, 1e-9
+ROUNDS, TOLERANCE = 1500, 1e-9
+NO_CORRECTION = "the strategy has no drift correction"
 
 
+@named_check("exactness")
 def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
-    """*exactness*: heterogeneous quadratics converge to their optimum, with several local steps and absent clients.
+    """Check that a strategy converges to the optimum of heterogeneous quadratics despite client drift and absences.
 
     The check runs 1,500 rounds with Bernoulli participation (p = 0.5), and 1,500 with one random client per round.
     FedAvg fails it even with full participation: it converges to 2.9142857 instead of 3.
+
+    Parameters
+    ----------
+    rule : the aggregation rule, with its drift correction.
+    problem : a problem with two clients. By default it has one parameter, and its optimum is 3.
+
+    Returns
+    -------
+    A `Verdict` with the final distances from the optimum.
+
+    Examples
+    --------
+    >>> from fedsim.strategies.fedavg import FedAvg
+    >>> reaches_the_optimum(FedAvg()).holds
+    False
     """
-    problem, seen, holds = problem or Problem(), [], True
-    worlds = {
+    problem, observed, holds = problem or Problem(), [], True
+    schedules = {
         "Bernoulli 0.5": draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7),
         "one random client": draw_single_client_cohorts(ROUNDS, 2, 7),
     }
-    for name, cohorts in worlds.items():
+    for name, cohorts in schedules.items():
         last = _simulate_to_end(rule, problem, cohorts)
         with np.errstate(invalid="ignore", over="ignore"):
-            off = float(np.abs(last.params - problem.optimum).max())
-        holds &= bool(off < NEAR)
-        seen.append(f"{name}: {float(last.params[0]):.10g}, {off:.1e} from the optimum {float(problem.optimum[0]):g}")
-    return Verdict("exactness", holds, "; ".join(seen))
+            error = float(np.abs(last.params - problem.optimum).max())
+        holds &= bool(error < TOLERANCE)
+        observed.append(
+            f"{name}: {float(last.params[0]):.10g}, {error:.1e} from the optimum {float(problem.optimum[0]):g}"
+        )
+    return Verdict("exactness", holds, "; ".join(observed))
 
 
+@named_check("exactness")
 def check_exact_convergence(rule: Rule) -> Verdict:
-    """*exactness*: heterogeneous quadratics converge to their optimum, if the correction claims that they do."""
+    """Check that a drift correction converges to the exact optimum of heterogeneous quadratics, if it claims to."""
     correction = rule.corrected_by()
     if correction is None or not correction.exact():
-        return not_applicable("exactness", "there is no correction" if correction is None else "not claimed (`exact`)")
+        return not_applicable(
+            "exactness", NO_CORRECTION if correction is None else "the correction does not claim this"
+        )
     return reaches_the_optimum(rule)
 
 
+@named_check("off")
 def check_zero_strength(rule: Rule) -> Verdict:
-    """*off*: with its strength set to zero, a correction leaves the rule's results bitwise identical."""
+    """Check that a drift correction with its strength set to zero leaves the results bitwise identical."""
     correction = rule.corrected_by()
     if correction is None or correction.off is None:
         return not_applicable(
-            "off",
-            "there is no correction"
-            if correction is None
-            else "the correction names no option that turns it off (`off`)",
+            "off", NO_CORRECTION if correction is None else "the correction names no option that turns it off"
         )
     if rule.correction is None:
         return not_applicable("off", "the correction is built into the rule")
     cohorts = [*draw_bernoulli_cohorts(12, 2, 0.5, 3), [], [0, 1]]
     without = replace(rule, correction=None)
-    turned = replace(rule, correction=replace(correction, **{correction.off: 0.0}))
-    ends = [[now.params for now in play(one, Problem(), cohorts)] for one in (without, turned)]
-    away = max(float(np.abs(one - other).max()) for one, other in zip(*ends, strict=True))
-    same = [one.tobytes() for one in ends[0]] == [one.tobytes() for one in ends[1]]
-    return Verdict("off", same, f"{correction.off}: 0 moves the model by at most {away:g} in {len(cohorts)} rounds")
+    disabled = replace(rule, correction=replace(correction, **{correction.off: 0.0}))
+    trajectories = [[state.params for state in play(one, Problem(), cohorts)] for one in (without, disabled)]
+    distance = max(float(np.abs(one - other).max()) for one, other in zip(*trajectories, strict=True))
+    same = [one.tobytes() for one in trajectories[0]] == [one.tobytes() for one in trajectories[1]]
+    return Verdict("off", same, f"{correction.off}: 0 moves the model by at most {distance:g} in {len(cohorts)} rounds")
 
 
+@named_check("delay")
 def check_state_while_absent(rule: Rule) -> Verdict:
-    """*delay*: a client's stored state is unchanged after 50 rounds of absence, and the model stays finite."""
+    """Check that a client's stored vectors do not change in 50 rounds of absence, and the model stays finite."""
     correction = rule.corrected_by()
     if correction is None or not correction.memories:
         return not_applicable(
-            "delay", "there is no correction" if correction is None else "the correction stores nothing on the clients"
+            "delay", NO_CORRECTION if correction is None else "the correction stores nothing on the clients"
         )
-    moments = list(play(rule, Problem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
-    kept = {name: {now.memories[name][0].tobytes() for now in moments[1:51]} for name in correction.memories}
-    finite = bool(np.isfinite(moments[-1].params).all())
-    seen = f"compared {', '.join(kept)} of client 0 over 50 rounds; the model ended at {moments[-1].params.tolist()}"
-    return Verdict("delay", finite and all(len(found) == 1 for found in kept.values()), seen)
+    states = list(play(rule, Problem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
+    versions = {name: {state.memories[name][0].tobytes() for state in states[1:51]} for name in correction.memories}
+    finite = bool(np.isfinite(states[-1].params).all())
+    observed = (
+        f"compared {', '.join(versions)} of client 0 over 50 rounds; the model ended at {states[-1].params.tolist()}"
+    )
+    return Verdict("delay", finite and all(len(values) == 1 for values in versions.values()), observed)
 
 
+@named_check("rows")
 def check_clients_independent(rule: Rule) -> Verdict:
-    """*rows*: a client's gradient shift, initial model and stored state do not depend on other clients in its batch."""
-    problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
+    """Check that a drift correction treats a client the same way alone and in a batch with other clients."""
+    problem, correction, clients = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None or correction.idle:
         return not_applicable(
-            "rows", "there is no correction" if correction is None else "the correction has no client-side hooks"
+            "rows", NO_CORRECTION if correction is None else "the correction has no client-side hooks"
         )
-    *_, now = play(rule, problem, [[0], [1], [0, 1]])
-    _, lane = build_hook_inputs(rule, problem, now, everybody)
+    *_, state = play(rule, problem, [[0], [1], [0, 1]])
+    _, lane = build_hook_inputs(rule, problem, state, clients)
     delta = np.array([[0.25], [-1.5]])
     steps = np.full(2, problem.steps)
-    made = correction.remember(lane, Trained(delta, steps, steps * lane.rate))
-    given, off = correction.begin(lane), 0.0
+    stored_together = correction.remember(lane, Trained(delta, steps, steps * lane.rate))
+    together, error = correction.begin(lane), 0.0
     for client in range(2):
-        own = slice(client, client + 1)
+        row = slice(client, client + 1)
         alone = replace(
             lane,
-            own={name: rows[own] for name, rows in lane.own.items()},
-            seen=lane.seen[own],
-            numbers={name: values[own] for name, values in lane.numbers.items()},
-            gradient=None if lane.gradient is None else lane.gradient[own],
+            own={name: rows[row] for name, rows in lane.own.items()},
+            seen=lane.seen[row],
+            numbers={name: values[row] for name, values in lane.numbers.items()},
+            gradient=None if lane.gradient is None else lane.gradient[row],
         )
-        kept = correction.remember(alone, Trained(delta[own], steps[own], steps[own] * lane.rate))
-        one = correction.begin(alone)
-        pairs = [(rows[own], kept[name]) for name, rows in made.items()]
-        for both, single in ((given.shift, one.shift), (given.start, one.start)):
-            pairs += [] if both is None or single is None else [(both[own], single)]
-        off = max([off, *(float(np.abs(a - b).max()) for a, b in pairs)])
-    return Verdict("rows", off == 0.0, f"batched and separate clients differ by at most {off:.1e}")
+        stored_alone = correction.remember(alone, Trained(delta[row], steps[row], steps[row] * lane.rate))
+        separate = correction.begin(alone)
+        pairs = [(rows[row], stored_alone[name]) for name, rows in stored_together.items()]
+        for both, single in ((together.shift, separate.shift), (together.start, separate.start)):
+            pairs += [] if both is None or single is None else [(both[row], single)]
+        error = max([error, *(float(np.abs(a - b).max()) for a, b in pairs)])
+    return Verdict("rows", error == 0.0, f"batched and separate clients differ by at most {error:.1e}")
 
 
 def _simulate_to_end(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
@@ -122,29 +147,63 @@ def _simulate_to_end(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> 
     return last
 
 
+@named_check("means")
 def controls_are_means(rule: Rule) -> Verdict:
-    """*means*: after every round, the correction's running mean equals the weighted mean of the stored vectors."""
+    """Check that the server's running mean, such as SCAFFOLD's c, equals the mean of the clients' stored vectors.
+
+    Parameters
+    ----------
+    rule : the aggregation rule, with its drift correction.
+
+    Returns
+    -------
+    A `Verdict` with the largest error over 120 rounds.
+
+    Examples
+    --------
+    >>> from fedsim.strategies.shorthands.scaffold import ScaffoldFedAvg
+    >>> controls_are_means(ScaffoldFedAvg()).holds
+    True
+    """
     correction, problem, worst = rule.corrected_by(), Problem(), 0.0
     cohorts = [*draw_bernoulli_cohorts(60, 2, 0.5, 3), *draw_single_client_cohorts(60, 2, 3)]
     weights, reported = problem.population.weights, False
-    for now in play(rule, problem, cohorts):
-        means = {} if correction is None else correction.memory_means(now.correction)
+    for state in play(rule, problem, cohorts):
+        means = {} if correction is None else correction.memory_means(state.correction)
         for name, mean in means.items():
             reported = True
             with np.errstate(invalid="ignore", over="ignore"):
-                worst = max(worst, float(np.abs(mean - weights @ now.memories[name]).max()))
+                worst = max(worst, float(np.abs(mean - weights @ state.memories[name]).max()))
     if not reported:
         return not_applicable("means", "the correction keeps no running mean")
-    return Verdict("means", bool(worst < NEAR), f"the running mean's error is at most {worst:.1e} in 120 rounds")
+    return Verdict("means", bool(worst < TOLERANCE), f"the running mean's error is at most {worst:.1e} in 120 rounds")
 
 
+@named_check("first round")
 def first_round_is_the_rules(rule: Rule) -> Verdict:
-    """*first round*: before anything is stored, gradients are not shifted and clients start at the global model."""
-    problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
+    """Check that a drift correction changes neither the gradients nor the starting model in round 1.
+
+    Parameters
+    ----------
+    rule : the aggregation rule, with its drift correction.
+
+    Returns
+    -------
+    A `Verdict` with the size of both changes.
+
+    Examples
+    --------
+    >>> from fedsim.strategies.shorthands.scaffold import ScaffoldFedAvg
+    >>> first_round_is_the_rules(ScaffoldFedAvg()).holds
+    True
+    """
+    problem, correction, clients = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None:
-        return not_applicable("first round", "there is no correction")
-    _, lane = build_hook_inputs(rule, problem, next(iter(play(rule, problem, []))), everybody)
+        return not_applicable("first round", NO_CORRECTION)
+    _, lane = build_hook_inputs(rule, problem, next(iter(play(rule, problem, []))), clients)
     given = correction.begin(lane)
     shift = 0.0 if given.shift is None else float(np.abs(given.shift).max())
-    away = 0.0 if given.start is None else float(np.abs(given.start - problem.start).max())
-    return Verdict("first round", shift == away == 0.0, f"gradients shifted by {shift:g}, initial models by {away:g}")
+    distance = 0.0 if given.start is None else float(np.abs(given.start - problem.start).max())
+    return Verdict(
+        "first round", shift == distance == 0.0, f"gradients shifted by {shift:g}, initial models by {distance:g}"
+    )

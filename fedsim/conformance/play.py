@@ -1,28 +1,45 @@
-"""A small reference simulator for the checks: quadratics with a known optimum, in float64 and without messages.
+"""A small reference simulator for the conformance checks: quadratics with a known optimum, in float64.
 
-Client i minimizes f_i(w) = k_i / 2 ||w - c_i||^2 with K steps of gradient descent. The optimum of sum_i a_i f_i is
-sum_i a_i k_i c_i / sum_i a_i k_i. The module does in a few lines what nodes do for a rule and its correction: it calls
-the client-side hooks, stores their vectors by name, and computes the requested sums and dot products.
+Client i minimizes f_i(w) = k_i / 2 ||w - c_i||^2 by gradient descent, with curvature k_i and center c_i. With client
+weights a_i, the optimum of sum_i a_i f_i is sum_i a_i k_i c_i / sum_i a_i k_i. The module does in a few lines what the
+engine does for a rule and its correction: it calls the client hooks, stores their vectors, and computes the sums.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.core import ClientHalf, Cohort, Correction, Population, Rule
 from fedsim.core.client_hooks import AHEAD, OWN_MODEL, Before, Given, Order, Trained
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Vector
 from fedsim.plugins.extension_point import copy_for_plugin
+from fedsim.plugins.randomness import generator_states
 
 
 @dataclass(frozen=True)
 class Problem:
-    """N quadratic objectives, and their local training: `steps` gradient steps at rate `lr`, starting from `start`."""
+    """A small federated problem for testing strategies, in which each of N clients has a quadratic objective.
+
+    Attributes
+    ----------
+    centers : (N, d) the minimizer of each client's objective.
+    curvature : (N,) the second derivative of each client's objective.
+    steps, lr : the number of local gradient steps per round, and their learning rate.
+    start : the initial value of every parameter.
+    probabilities : (N,) the participation probabilities that the strategy is given, or None if they are unknown.
+
+    Examples
+    --------
+    >>> Problem(centers=np.array([[0.0], [4.0]]), curvature=np.array([1.0, 3.0])).optimum.tolist()
+    [3.0]
+    """
 
     centers: Vector = field(default_factory=lambda: np.array([[0.0], [4.0]]))
     curvature: Vector = field(default_factory=lambda: np.array([1.0, 3.0]))
@@ -33,7 +50,7 @@ class Problem:
 
     @property
     def population(self) -> Population:
-        """The clients, with equal weights and one example each."""
+        """The problem's clients as a `Population`, with equal weights and one example each."""
         count = len(self.centers)
         ones = np.ones(count, np.int64)
         return Population(ones, np.full(count, 1 / count), self.probabilities, ones * self.steps)
@@ -41,20 +58,25 @@ class Problem:
     @property
     def optimum(self) -> Vector:
         """The minimizer (d,) of the weighted sum of the clients' objectives."""
-        found: Vector = self.curvature @ self.centers / self.curvature.sum()
-        return found
+        minimizer: Vector = self.curvature @ self.centers / self.curvature.sum()
+        return minimizer
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The result of one check.
+    """The result of one conformance check: whether a property holds, and what was observed.
 
     Attributes
     ----------
-    law : the name of the check.
+    name : the name of the check.
     holds : whether the property holds. True if the check does not apply.
-    seen : what was observed, or why the check does not apply.
+    observed : what was observed, or why the check does not apply.
     applies : whether the check applies.
+
+    Examples
+    --------
+    >>> Verdict("repeatable", False, "two runs differ in round 3").holds
+    False
     """
 
     law: str
@@ -64,24 +86,57 @@ class Verdict:
 
 
 Law = Callable[[Rule], Verdict]
+"""A conformance check for an aggregation rule."""
+CheckT = TypeVar("CheckT", bound=Callable[..., Verdict])
 
 
-def not_applicable(law: str, why: str) -> Verdict:
-    """Return the verdict of a check that does not apply, with the reason."""
-    return Verdict(law, holds=True, seen=why, applies=False)
+def named_check(name: str) -> Callable[[CheckT], CheckT]:
+    """Return a decorator that sets the short name under which `fedsim check` reports a conformance check."""
+
+    def set_name(check: CheckT) -> CheckT:
+        vars(check)["check_name"] = name
+        return check
+
+    return set_name
+
+
+def describe_check(check: Callable[..., Verdict]) -> tuple[str, str]:
+    """Return a conformance check's short name, and the property that the first line of its docstring states.
+
+    >>> from fedsim.conformance import survives_empty_rounds
+    >>> describe_check(survives_empty_rounds)
+    ('empty rounds', 'the model stays finite through 20 rounds without participants')
+    """
+    summary = (inspect.getdoc(check) or "").partition("\n")[0]
+    if "check_name" not in vars(check):  # Release 0.2 wrote the name into the docstring, as `*name*: property`.
+        name, _, text = summary.partition(": ")
+        return name.strip("*"), text.rstrip(".")
+    return vars(check)["check_name"], summary.removeprefix("Check that ").rstrip(".")
+
+
+def not_applicable(name: str, reason: str) -> Verdict:
+    """Return the result of a conformance check that does not apply to the component, with the reason."""
+    return Verdict(name, holds=True, seen=reason, applies=False)
 
 
 @dataclass(frozen=True)
 class Moment:
-    """The state of a simulation after a round.
+    """The global model, the strategy's state and the clients' stored vectors after one round of `simulate`.
 
     Attributes
     ----------
     round : the round, or 0 before the first.
     params : (d,) the global model.
-    rule, correction : the states of the rule and of its correction.
-    memories : the clients' stored vectors (N, d), by name.
-    seen : (N,) whether each client has taken part.
+    rule_state, correction_state : the states of the aggregation rule and of its drift correction.
+    memories : the stored vectors (N, d) of all clients, by name.
+    has_participated : (N,) whether each client has taken part so far.
+
+    Examples
+    --------
+    >>> from fedsim.strategies.fedavg import FedAvg
+    >>> *_, last = play(FedAvg(), Problem(), [[0]])
+    >>> last.round, last.params.round(2).tolist()
+    (1, [0.81])
     """
 
     round: int
@@ -89,20 +144,20 @@ class Moment:
     rule: Any
     correction: Any
     memories: Mapping[str, Vector]
-    seen: Any
+    seen: npt.NDArray[np.bool_]
 
 
 def play(
     rule: Rule, problem: Problem, cohorts: Sequence[Sequence[int]], begin: Moment | None = None
 ) -> Iterator[Moment]:
-    """Simulate a rule on a problem, without its server optimizer.
+    """Simulate federated training with an aggregation rule on a quadratic problem, without a server optimizer.
 
     Parameters
     ----------
     rule : the aggregation rule, with its correction if it has one.
     problem : the clients' objectives.
     cohorts : the ids of the participants in each round.
-    begin : a state to continue from. By default the simulation starts at round 0, and yields that state first.
+    initial_state : a state to continue from. By default the simulation starts at round 0, and yields that state first.
 
     Yields
     ------
@@ -114,110 +169,126 @@ def play(
     >>> [moment.round for moment in play(FedAvg(), Problem(), [[0], [0, 1]])]
     [0, 1, 2]
     """
-    correction, people = rule.corrected_by(), problem.population
-    halves: list[ClientHalf] = [half for half in (rule, correction) if half is not None and not half.idle]
-    now = begin
-    if now is None:
+    correction, population = rule.corrected_by(), problem.population
+    hooks: list[ClientHalf] = [hook for hook in (rule, correction) if hook is not None and not hook.idle]
+    current = begin
+    if current is None:
         params = np.full(problem.centers.shape[1], problem.start)
         start: Any = params.astype(np.float32)
-        own = None if correction is None else correction.start(start, people)
-        names = (DELTA, *(name for half in halves for name in half.memories))
+        correction_state = None if correction is None else correction.start(start, population)
+        names = (DELTA, *(name for hook in hooks for name in hook.memories))
         empty = {name: np.zeros(problem.centers.shape) for name in names}
-        now = Moment(0, params, rule.start(start, people), own, empty, np.zeros(people.num_clients, bool))
-        yield now
+        current = Moment(
+            0, params, rule.start(start, population), correction_state, empty, np.zeros(population.num_clients, bool)
+        )
+        yield current
     for clients in cohorts:
-        now = _simulate_round(rule, correction, halves, problem, now, np.array(clients, np.int64))
-        yield now
+        current = _simulate_round(rule, correction, hooks, problem, current, np.array(clients, np.int64))
+        yield current
 
 
-def build_hook_inputs(rule: Rule, problem: Problem, now: Moment, clients: Ids) -> tuple[Order, Before]:
+def build_hook_inputs(rule: Rule, problem: Problem, current: Moment, clients: Ids) -> tuple[Order, Before]:
     """Return the inputs of the client-side hooks for the next round: the server's message and the clients' state."""
-    cohort, correction = Cohort(now.round + 1, clients), rule.corrected_by()
-    order = rule.order(now.rule, cohort)
+    cohort, correction = Cohort(current.round + 1, clients), rule.corrected_by()
+    order = rule.order(current.rule, cohort)
     if correction is not None:
-        order = order.beside(correction.order(now.correction, cohort))
+        order = order.beside(correction.order(current.correction, cohort))
     return order, Before(
         round=cohort.round,
-        params=now.params,
-        own={name: rows[clients] for name, rows in now.memories.items() if name != DELTA},
-        seen=now.seen[clients],
+        params=current.params,
+        own={name: rows[clients] for name, rows in current.memories.items() if name != DELTA},
+        seen=current.seen[clients],
         shared=order.shared,
         numbers=order.numbers,
         rate=problem.lr * order.rate,
-        gradient=problem.curvature[clients, None] * (now.params - problem.centers[clients]),
+        gradient=problem.curvature[clients, None] * (current.params - problem.centers[clients]),
     )
 
 
 def _simulate_round(
-    rule: Rule, correction: Correction | None, halves: list[ClientHalf], problem: Problem, now: Moment, clients: Ids
+    rule: Rule, correction: Correction | None, hooks: list[ClientHalf], problem: Problem, current: Moment, clients: Ids
 ) -> Moment:
-    cohort = Cohort(now.round + 1, clients)
+    cohort = Cohort(current.round + 1, clients)
     if rule.keeps_models:
-        models = now.memories[OWN_MODEL].copy()
-        models[rule.receivers(now.rule, cohort.round)] = now.params + rule.order(now.rule, cohort).shared.get(
-            AHEAD, 0.0
-        )
-        now = replace(now, memories={**now.memories, OWN_MODEL: models})
-    order, lane = build_hook_inputs(rule, problem, now, clients)
-    made = _run_clients(halves, problem, clients, lane, order)
+        models = current.memories[OWN_MODEL].copy()
+        models[rule.receivers(current.rule, cohort.round)] = current.params + rule.order(
+            current.rule, cohort
+        ).shared.get(AHEAD, 0.0)
+        current = replace(current, memories={**current.memories, OWN_MODEL: models})
+    order, lane = build_hook_inputs(rule, problem, current, clients)
+    vectors = _run_clients(hooks, problem, clients, lane, order)
     statistics = {"clients": float(len(clients)), "steps": float(len(clients) * problem.steps)}
-    who = replace(cohort, statistics=statistics)
-    sums = {name: asked.compute(clients, made, now.memories) for name, asked in rule.ask(now.rule, cohort).items()}
-    state, update = rule.step(now.rule, who, sums)
-    own = now.correction
+    replied = replace(cohort, statistics=statistics)
+    sums = {
+        name: asked.compute(clients, vectors, current.memories)
+        for name, asked in rule.ask(current.rule, cohort).items()
+    }
+    state, update = rule.step(current.rule, replied, sums)
+    correction_state = current.correction
     if correction is not None:
-        asked = correction.ask(own, cohort)
-        own, update = correction.step(
-            own, who, {name: one.compute(clients, made, now.memories) for name, one in asked.items()}, update
+        asked = correction.ask(correction_state, cohort)
+        correction_state, update = correction.step(
+            correction_state,
+            replied,
+            {name: request.compute(clients, vectors, current.memories) for name, request in asked.items()},
+            update,
         )
-    memories, seen = {name: rows.copy() for name, rows in now.memories.items()}, now.seen.copy()
+    memories, seen = {name: rows.copy() for name, rows in current.memories.items()}, current.seen.copy()
     for name in memories:
-        memories[name][clients] = made[name]
+        memories[name][clients] = vectors[name]
     seen[clients] = True
     if rule.trains_offline:
         absent = np.setdiff1d(np.arange(len(seen)), clients)
-        lane = build_hook_inputs(rule, problem, now, absent)[1]
-        for name, rows in _run_clients(halves, problem, absent, lane, Order()).items():
+        lane = build_hook_inputs(rule, problem, current, absent)[1]
+        for name, rows in _run_clients(hooks, problem, absent, lane, Order()).items():
             if name in memories and name != DELTA:
                 memories[name][absent] = rows
         seen[absent] = True
-    params = now.params if update is None else now.params + rule.server_rate(cohort.round) * update
-    return Moment(cohort.round, params, state, own, memories, seen)
+    params = current.params if update is None else current.params + rule.server_rate(cohort.round) * update
+    return Moment(cohort.round, params, state, correction_state, memories, seen)
 
 
 def _run_clients(
-    halves: list[ClientHalf], problem: Problem, clients: Ids, lane: Before, order: Order
+    hooks: list[ClientHalf], problem: Problem, clients: Ids, lane: Before, order: Order
 ) -> dict[str, Vector]:
-    """Run the clients' hooks and training. Return their updates, and the vectors (clients, d) to store by name."""
-    given = [half.begin(copy_for_plugin(half, lane)) for half in halves]
-    delta = _train(problem, lane.params, clients, given, order.pull, problem.lr * order.rate)
+    """Run the client hooks and local training. Return the clients' updates and other vectors (C, d) by name."""
+    adjustments = [hook.begin(copy_for_plugin(hook, lane)) for hook in hooks]
+    delta = _train(problem, lane.params, clients, adjustments, order.pull, problem.lr * order.rate)
     steps = np.full(len(clients), problem.steps)
     fisher = np.broadcast_to(problem.curvature[clients, None], delta.shape)
     trained = Trained(delta, steps, steps * problem.lr * order.rate, fisher=fisher)
     return {DELTA: delta} | {
-        name: rows for half in halves for name, rows in half.remember(*copy_for_plugin(half, (lane, trained))).items()
+        name: rows for hook in hooks for name, rows in hook.remember(*copy_for_plugin(hook, (lane, trained))).items()
     }
 
 
-def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], pull: float, lr: float) -> Vector:
+def _train(problem: Problem, params: Vector, clients: Ids, adjustments: list[Given], pull: float, lr: float) -> Vector:
     """Run local gradient descent, and return one update per client, with shape (clients, d)."""
     centers, curvature = problem.centers[clients], problem.curvature[clients, None]
-    starts = [one.start for one in given if one.start is not None]
+    starts = [adjustment.start for adjustment in adjustments if adjustment.start is not None]
     start = np.broadcast_to(starts[0] if starts else params, centers.shape)
-    shift = sum((one.shift for one in given if one.shift is not None), np.zeros(centers.shape))
+    shift = sum(
+        (adjustment.shift for adjustment in adjustments if adjustment.shift is not None), np.zeros(centers.shape)
+    )
     local = np.array(start)
     for _ in range(problem.steps):
         local -= lr * (curvature * (local - centers) + pull * (local - start) + shift)
-    deltas: Vector = local - (start if any(one.relative for one in given) else params)
+    deltas: Vector = local - (start if any(adjustment.relative for adjustment in adjustments) else params)
     return deltas
 
 
+def read_global_generators() -> dict[str, Any]:
+    """Return the states of Python's and NumPy's global random generators, to detect code that draws from them."""
+    python_state, *numpy_state, _ = generator_states()
+    return {"random": python_state, "numpy": numpy_state}
+
+
 def draw_bernoulli_cohorts(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:
-    """Return cohorts in which each client takes part with probability p."""
+    """Return the participants of each round, where every client takes part independently with probability p."""
     drawn = np.random.default_rng(seed).random((rounds, clients)) < p
     return [np.flatnonzero(row).tolist() for row in drawn]
 
 
 def draw_single_client_cohorts(rounds: int, clients: int, seed: int) -> list[list[int]]:
-    """Return cohorts of one client each, drawn uniformly."""
+    """Return the participants of each round, where exactly one uniformly random client takes part."""
     return [[int(client)] for client in np.random.default_rng(seed).integers(clients, size=rounds)]
