@@ -1,4 +1,4 @@
-"""Read an edge list: a file with two client ids per row."""
+"""Read a communication graph from an edge list: a file with two client ids per row."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
 def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDArray[np.int64]:
-    """Return the edges (E, 2) of a file in any format that `fedsim.tabular` reads.
+    """Read the edges of a graph from a text file or spreadsheet, as an array with two client ids per row.
 
     In a text file, spaces may separate the ids too, `#` starts a comment, and the `{}` that networkx writes is allowed.
     A header is optional. Weights are rejected, because `mixing` determines them.
@@ -40,28 +40,28 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
             continue
         numbers = [float(field.replace(",", ".")) for field in fields[:2] if _ID.fullmatch(field)]
         ids = [int(number) for number in numbers if number.is_integer()]
-        wrong = _check_row(fields if strict else fields[:2], ids, num_clients)
-        if wrong is None:
+        message = _find_row_problem(fields if strict else fields[:2], ids, num_clients)
+        if message is None:
             edges.append(ids)
         else:
-            problems.append(Problem(str(path), line, 1, "", wrong))
+            problems.append(Problem(str(path), line, 1, "", message))
     raise_problems(path, problems)
     return np.array(edges, np.int64).reshape(-1, 2)
 
 
 def _read_rows(path: Path) -> list[Record]:
-    """Return the rows below the titles and the header: two ids each, followed by a weight if there is one."""
+    """Return the data rows of an edge list, without titles and header: two ids each, and a weight if there is one."""
     sheets = [
-        [(line, fields) for line, cells in one.records() if (fields := _split_fields(cells))]
-        for one in find_split_candidates(path, Dialect(delimiter=ANY_DELIMITER))
+        [(line, fields) for line, cells in candidate.records() if (fields := _split_fields(cells))]
+        for candidate in find_split_candidates(path, Dialect(delimiter=ANY_DELIMITER))
     ]
-    rows = max(sheets, key=lambda found: sum(bool(_ID.fullmatch(fields[0])) for _, fields in found))
+    rows = max(sheets, key=lambda sheet: sum(bool(_ID.fullmatch(fields[0])) for _, fields in sheet))
     # Titles and the header have no number among their first two fields.
-    numeric = (place for place, (_, fields) in enumerate(rows) if any(map(_WEIGHT.match, fields[:2])))
+    numeric = (index for index, (_, fields) in enumerate(rows) if any(map(_WEIGHT.match, fields[:2])))
     start = next(numeric, 0)
     for _, fields in rows[:SAMPLE_ROWS]:
         for ends in HEADERS:
-            if set(ends) <= set(map(name_key, fields)) and (named := _named_rows(path, ends)):
+            if set(ends) <= set(map(name_key, fields)) and (named := _read_named_columns(path, ends)):
                 return named
     if start:  # Below a header, text in further columns is a remark.
         return [(line, [*fields[:2], *filter(_WEIGHT.match, fields[2:])]) for line, fields in rows[start:]]
@@ -75,8 +75,8 @@ def _split_fields(cells: list[str]) -> list[str]:
     return drop_trailing_empty([*fields[:-1], fields[-1].removesuffix("{}")])
 
 
-def _named_rows(path: Path, ends: tuple[str, str]) -> list[Record]:
-    """Return the rows by their column names, or an empty list if only spaces separate the names."""
+def _read_named_columns(path: Path, ends: tuple[str, str]) -> list[Record]:
+    """Read an edge list by its column names, such as `source` and `target`. Return [] if they are not columns."""
     cells = read_cells(path, ends)
     source, target, weight = (matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
     if not (source and target):
@@ -88,14 +88,14 @@ def _named_rows(path: Path, ends: tuple[str, str]) -> list[Record]:
     ]
 
 
-def _check_row(fields: list[str], ids: list[int], num_clients: int) -> str | None:
-    """Return what is wrong with a row, or None if it is an edge."""
-    given = " ".join(fields)
-    given = repr(given if len(given) <= 60 else f"{given[:60]}...")
+def _find_row_problem(fields: list[str], ids: list[int], num_clients: int) -> str | None:
+    """Return an error message for a row of an edge list, or None if the row is a valid edge."""
+    text = " ".join(fields)
+    text = repr(text if len(text) <= 60 else f"{text[:60]}...")
     if len(ids) < 2:
-        return f"must be two client ids, got {given}"
+        return f"an edge must be two client ids, got {text}"
     if len(fields) > 2:
-        return f"has more than two client ids: {given}; weights are not read, because `mixing` sets them; remove them"
+        return f"an edge must be only two client ids, got {text}; remove any weights, because `mixing` sets them"
     if max(ids) >= num_clients:
-        return f"client ids go from 0 to {num_clients - 1}, got {given}"
-    return f"an edge must join two different clients, got {given}" if ids[0] == ids[1] else None
+        return f"client ids go from 0 to {num_clients - 1}, got {text}"
+    return f"an edge must join two different clients, got {text}" if ids[0] == ids[1] else None

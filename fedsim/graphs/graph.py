@@ -1,7 +1,7 @@
-"""The graph of clients, and the base class of topologies.
+"""The communication graph between clients, and the base class of topologies.
 
-A graph is a set of arcs (receiver, sender). An undirected graph holds both directions of every edge; only
-`one_peer_exponential` is directed. A random graph is redrawn, up to 100 times, until it is connected.
+A graph is a set of arcs, which are directed edges (receiver, sender). An undirected graph holds both directions of
+every edge. Only `one_peer_exponential` is directed. A random graph is redrawn, up to 100 times, until it is connected.
 """
 
 from __future__ import annotations
@@ -29,11 +29,12 @@ ATTEMPTS = 100
 
 @dataclass(frozen=True)
 class Graph:
-    """Arcs between N clients, sorted by (receiver, sender), without self-loops or duplicates.
+    """A communication graph between clients, as directed edges (arcs) without self-loops or duplicates.
 
     Attributes
     ----------
-    receivers, senders : (E,) the two ends of each arc. Models flow from sender to receiver.
+    num_clients : the number of clients.
+    receivers, senders : the two ends of each arc, sorted by receiver and then sender. Models flow to the receiver.
     """
 
     num_clients: int
@@ -50,9 +51,9 @@ class Graph:
         """The number of neighbors that each client sends to, (N,)."""
         return np.bincount(self.senders, minlength=self.num_clients)
 
-    def select_arcs(self, kept: npt.NDArray[np.bool_]) -> Graph:
-        """Return the subgraph of the arcs selected by the mask `kept` (E,)."""
-        return Graph(self.num_clients, self.receivers[kept], self.senders[kept])
+    def select_arcs(self, mask: npt.NDArray[np.bool_]) -> Graph:
+        """Return the subgraph with only the directed edges that a boolean mask selects."""
+        return Graph(self.num_clients, self.receivers[mask], self.senders[mask])
 
     def num_components(self) -> int:
         """Return the number of connected components, ignoring the direction of arcs."""
@@ -64,13 +65,13 @@ class Graph:
 
 
 def build_directed(num_clients: int, receivers: Ids, senders: Ids) -> Graph:
-    """Build a graph from arcs in any order. Self-loops and duplicates are dropped."""
+    """Build a graph from directed edges in any order. Self-loops and duplicates are dropped."""
     codes = np.unique((receivers * num_clients + senders)[receivers != senders])  # one sortable number per arc
     return Graph(num_clients, *np.divmod(codes, max(1, num_clients)))
 
 
 def build_undirected(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
-    """Build a graph from edges (E, 2). Each edge becomes two arcs."""
+    """Build a graph from pairs of client ids. Each pair becomes one directed edge in each direction."""
     return build_directed(
         num_clients, np.concatenate([pairs[:, 0], pairs[:, 1]]), np.concatenate([pairs[:, 1], pairs[:, 0]])
     )
@@ -78,14 +79,14 @@ def build_undirected(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
 
 def from_networkx(graph: nx.Graph[Any]) -> Graph:
     """Convert a networkx graph. Its nodes, in sorted order, become clients 0, 1, 2, ..."""
-    place = {node: number for number, node in enumerate(sorted(graph))}
-    pairs = [(place[a], place[b]) for a, b in graph.edges]
-    return build_undirected(len(place), np.array(pairs, np.int64).reshape(-1, 2))
+    client_of = {node: number for number, node in enumerate(sorted(graph))}
+    pairs = [(client_of[a], client_of[b]) for a, b in graph.edges]
+    return build_undirected(len(client_of), np.array(pairs, np.int64).reshape(-1, 2))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Topology(ABC):
-    """A kind of graph. Each subclass has a field `kind`, which selects it in `topology: {kind: ...}`."""
+    """Base class of communication graphs for gossip. A scenario selects one with `topology: {kind: ...}`."""
 
     changes: ClassVar[bool] = False
     """Whether the graph changes from round to round."""
@@ -97,10 +98,10 @@ class Topology(ABC):
 
     @abstractmethod
     def draw(self, world: World, key: int) -> Graph:
-        """Return the graph. `key` is the random seed, or the round (from 1) for a `sparse` topology."""
+        """Build the graph. `key` is a random seed, or the round for a topology with `has_disconnected_rounds`."""
 
     def problems(self) -> Problems:
-        """Yield (key, message) for options that contradict each other."""
+        """Yield (key, message) for invalid or conflicting options."""
         yield from ()
 
     def problems_in(self, world: World) -> Problems:
@@ -108,7 +109,7 @@ class Topology(ABC):
         yield from ()
 
     def graph(self, world: World, round: int, *, allow_disconnected: bool = False) -> Graph:
-        """Return the graph of a round. It depends only on the seed and the round.
+        """Return the communication graph of a round. It depends only on the seed and the round.
 
         Raises
         ------
@@ -116,22 +117,24 @@ class Topology(ABC):
         """
         number = round if self.changes else 0
         # Hash the input files here only if the caller has not done so.
-        held = world.content or "".join(hash_input(file).sha256 for file in iterate_input_files(self, world.folder))
-        return _draw_graph(self, world.seed, world.num_clients, world.folder, held, number, allow_disconnected)
+        input_hash = world.content or "".join(
+            hash_input(file).sha256 for file in iterate_input_files(self, world.folder)
+        )
+        return _draw_graph(self, world.seed, world.num_clients, world.folder, input_hash, number, allow_disconnected)
 
 
 @lru_cache(maxsize=8)
 def _draw_graph(
-    topology: Topology, seed: int, num_clients: int, folder: str, held: str, number: int, anyhow: bool
+    topology: Topology, seed: int, num_clients: int, folder: str, input_hash: str, number: int, allow_disconnected: bool
 ) -> Graph:
-    """Draw a graph. `held` is the hash of its input file, so that the cache misses when the file changes."""
+    """Draw graphs until one is connected. `input_hash` makes the cache miss when an edge list file changes."""
     world = World(seed, num_clients, folder=folder)
     if topology.sparse:
         return topology.draw(world, number)
     for attempt in range(ATTEMPTS):
         # networkx passes the seed to NumPy's legacy generator, which takes 32 bits.
         graph = topology.draw(world, rng.digest(seed, "topology", number, attempt) & 0xFFFFFFFF)
-        if anyhow or graph.num_components() <= 1:
+        if allow_disconnected or graph.num_components() <= 1:
             return graph
     parts = graph.num_components()
     text = f"this {topology.kind} graph is disconnected: it falls into {parts} parts; give it more edges"

@@ -22,12 +22,12 @@ Probability = Annotated[float, Ge(0), Le(1)]
 
 @dataclass(frozen=True, kw_only=True)
 class Ring(Topology):
-    """A cycle: every client has two neighbors."""
+    """A ring graph: every client has two neighbors."""
 
     kind: Literal["ring"] = "ring"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the cycle."""
+        """Build the ring graph over all clients."""
         import networkx as nx
 
         return from_networkx(nx.cycle_graph(world.num_clients))
@@ -35,12 +35,12 @@ class Ring(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Path_(Topology):  # noqa: N801 - pathlib has the plain name
-    """A line from the first client to the last."""
+    """A path graph: the clients form a line, and each is connected to the one before and after it."""
 
     kind: Literal["path"] = "path"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the line."""
+        """Build the path graph that connects the clients in the order of their ids."""
         import networkx as nx
 
         return from_networkx(nx.path_graph(world.num_clients))
@@ -53,7 +53,7 @@ class Star(Topology):
     kind: Literal["star"] = "star"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the star."""
+        """Build the star graph with client 0 at its center."""
         import networkx as nx
 
         return from_networkx(nx.star_graph(world.num_clients - 1))  # networkx counts the leaves
@@ -66,7 +66,7 @@ class Complete(Topology):
     kind: Literal["complete"] = "complete"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the complete graph."""
+        """Build the complete graph over all clients."""
         everyone = np.arange(world.num_clients, dtype=np.int64)
         return build_directed(
             world.num_clients, *(ends.ravel() for ends in np.meshgrid(everyone, everyone, indexing="ij"))
@@ -87,7 +87,7 @@ class Torus(Topology):
             yield "rows", f"must divide the number of clients ({world.num_clients}), got {self.rows}"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the grid, clients row by row."""
+        """Build the wrap-around grid graph, with the clients numbered row by row."""
         import networkx as nx
 
         count = world.num_clients
@@ -107,19 +107,10 @@ class Hypercube(Topology):
             yield "", f"a hypercube needs 2, 4, 8, ... clients, got {world.num_clients}"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the hypercube."""
+        """Build the hypercube graph over all clients."""
         import networkx as nx
 
         return from_networkx(nx.hypercube_graph(world.num_clients.bit_length() - 1))  # its dimension
-
-
-def _regular_problems(degree: int, world: World) -> Problems:
-    if degree >= world.num_clients or degree * world.num_clients % 2:
-        yield (
-            "degree",
-            f"must be less than the number of clients ({world.num_clients}), and degree x clients must be even, got "
-            f"{degree}",
-        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,44 +123,37 @@ class Regular(Topology):
 
     def problems_in(self, world: World) -> Problems:
         """Check that a regular graph of this degree exists."""
-        yield from _regular_problems(self.degree, world)
+        count = world.num_clients
+        if self.degree >= count or self.degree * count % 2:
+            text = f"must be less than the number of clients ({count}), and degree x clients must be even"
+            yield "degree", f"{text}, got {self.degree}"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Draw the graph."""
+        """Draw a random graph in which every client has `degree` neighbors, with the seed `key`."""
         import networkx as nx
 
         return from_networkx(nx.random_regular_graph(self.degree, world.num_clients, seed=key))
 
 
 @dataclass(frozen=True, kw_only=True)
-class FreshRegular(Topology):
+class FreshRegular(Regular):
     """A new random regular graph in every round."""
 
     changes: ClassVar[bool] = True
 
-    kind: Literal["fresh_regular"] = "fresh_regular"
-    degree: Count = 8
-    """The number of neighbors of each client; degree x clients must be even."""
-
-    def problems_in(self, world: World) -> Problems:
-        """Check that a regular graph of this degree exists."""
-        yield from _regular_problems(self.degree, world)
-
-    def draw(self, world: World, key: int) -> Graph:
-        """Draw the graph."""
-        return Regular(degree=self.degree).draw(world, key)
+    kind: Literal["fresh_regular"] = "fresh_regular"  # type: ignore[assignment]  # Each topology has its own name.
 
 
 @dataclass(frozen=True, kw_only=True)
 class ErdosRenyi(Topology):
-    """Every pair is joined with the same probability (Erdos and Renyi 1959; Gilbert's G(n, p))."""
+    """A random graph in which every pair of clients is connected with the same probability (Erdos and Renyi 1959)."""
 
     kind: Literal["erdos_renyi"] = "erdos_renyi"
     probability: Probability
     """The probability of each edge."""
 
     def draw(self, world: World, key: int) -> Graph:
-        """Draw the graph."""
+        """Draw an Erdos-Renyi random graph over all clients, with the seed `key`."""
         import networkx as nx
 
         return from_networkx(nx.fast_gnp_random_graph(world.num_clients, self.probability, seed=key))
@@ -196,7 +180,7 @@ class WattsStrogatz(Topology):
             yield "neighbours", f"must be less than the number of clients ({world.num_clients}), got {self.neighbours}"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Draw the graph."""
+        """Draw a Watts-Strogatz small-world graph over all clients, with the seed `key`."""
         import networkx as nx
 
         return from_networkx(nx.watts_strogatz_graph(world.num_clients, self.neighbours, self.rewire, seed=key))
@@ -216,7 +200,7 @@ class BarabasiAlbert(Topology):
             yield "edges", f"must be less than the number of clients ({world.num_clients}), got {self.edges}"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Draw the graph."""
+        """Draw a Barabasi-Albert scale-free graph over all clients, with the seed `key`."""
         import networkx as nx
 
         return from_networkx(nx.barabasi_albert_graph(world.num_clients, self.edges, seed=key))
@@ -224,7 +208,7 @@ class BarabasiAlbert(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class StochasticBlock(Topology):
-    """Communities: edges are likely inside a block and rare between blocks (Holland et al. 1983)."""
+    """A random graph with communities: edges are likely inside a block, and rare between (Holland et al. 1983)."""
 
     kind: Literal["stochastic_block"] = "stochastic_block"
     blocks: Count = 2
@@ -235,17 +219,17 @@ class StochasticBlock(Topology):
     """The probability of an edge between two blocks."""
 
     def problems_in(self, world: World) -> Problems:
-        """Check that no block is empty."""
+        """Check that there are at least as many clients as communities."""
         if self.blocks > world.num_clients:
             yield "blocks", f"must not exceed the number of clients ({world.num_clients}), got {self.blocks}"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Draw the graph."""
+        """Draw a graph from the stochastic block model, with the seed `key`."""
         import networkx as nx
 
         sizes = [len(part) for part in np.array_split(np.arange(world.num_clients), self.blocks)]
-        chances = np.where(np.eye(self.blocks, dtype=bool), self.inside, self.between)
-        return from_networkx(nx.stochastic_block_model(sizes, chances.tolist(), seed=key))
+        probabilities = np.where(np.eye(self.blocks, dtype=bool), self.inside, self.between)
+        return from_networkx(nx.stochastic_block_model(sizes, probabilities.tolist(), seed=key))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -266,7 +250,7 @@ class Edges(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that every edge joins two different, existing clients."""
         try:
-            pairs = self._read(world, strict=True)
+            pairs = self._read_pairs(world, strict=True)
         except ScenarioError as error:
             yield from (("path", line) for line in str(error).splitlines())
             return
@@ -275,15 +259,15 @@ class Edges(Topology):
         if (pairs[:, 0] == pairs[:, 1]).any():
             yield "pairs", "an edge must join two different clients"
 
-    def _read(self, world: World, *, strict: bool) -> npt.NDArray[np.int64]:
+    def _read_pairs(self, world: World, *, strict: bool) -> npt.NDArray[np.int64]:
         if self.path is None:
             return np.array(self.pairs or (), np.int64).reshape(-1, 2)
         return read_edges(place_of(self.path, world.folder), world.num_clients, strict=strict)
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the graph."""
+        """Build the undirected graph from the edges listed in the scenario or in its file."""
         # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
-        return build_undirected(world.num_clients, self._read(world, strict=False))
+        return build_undirected(world.num_clients, self._read_pairs(world, strict=False))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -299,7 +283,7 @@ class OnePeerExponential(Topology):
     kind: Literal["one_peer_exponential"] = "one_peer_exponential"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the arcs of round `key`."""
+        """Build the directed graph of round `key`, in which each client receives from exactly one peer."""
         count = world.num_clients
         hops = max(1, (count - 1).bit_length())
         everyone = np.arange(count, dtype=np.int64)
@@ -316,7 +300,7 @@ class RandomMatching(Topology):
     kind: Literal["random_matching"] = "random_matching"
 
     def draw(self, world: World, key: int) -> Graph:
-        """Return the pairs of round `key`."""
+        """Draw the random pairs of clients that exchange models in round `key`."""
         order = rng.stream(world.seed, "topology", key).permutation(world.num_clients).astype(np.int64)
         return build_undirected(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
 

@@ -15,7 +15,7 @@ from fedsim.optimizers.config import Optimizer
 
 @cache
 def catalogue() -> dict[str, type[Optimizer]]:
-    """Return the client optimizers by name.
+    """Return the classes of the client optimizers, by their names in `client.optimizer`.
 
     >>> sorted(catalogue())
     ['adagrad', 'adam', 'adamw', 'sgd']
@@ -33,10 +33,14 @@ def options(cls: type[Optimizer]) -> tuple[str, ...]:
 
 
 def chosen(work: LocalWork) -> Optimizer:
-    """Return the optimizer that a `client:` section selects. Options that are not set keep the optimizer's defaults."""
+    """Create the optimizer that the `client:` section `work` selects. Unset options keep the optimizer's defaults.
+
+    >>> chosen(LocalWork(optimizer="adam")).betas
+    (0.9, 0.999)
+    """
     cls = catalogue()[work.optimizer]
-    given = {name: getattr(work, name) for name in options(cls)}
-    return cls(**{name: value for name, value in given.items() if value is not None})
+    settings = {name: getattr(work, name) for name in options(cls)}
+    return cls(**{name: value for name, value in settings.items() if value is not None})
 
 
 __all__ = ["Optimizer", "catalogue", "chosen", "options"]

@@ -1,4 +1,4 @@
-"""The client optimizer `adagrad`."""
+"""Adagrad for local training, selected by `client: {optimizer: adagrad}`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Adagrad(Optimizer):
-    """torch.optim.Adagrad: v <- v + g^2; w <- w - lr g / (sqrt(v) + eps).
+    """Adagrad for local training, computed as in `torch.optim.Adagrad`.
 
     Duchi, Hazan and Singer, "Adaptive subgradient methods for online learning and stochastic optimization", JMLR 2011,
-    the diagonal form in section 1.1. The state is v.
+    the diagonal form in section 1.1. With weights w, gradient g and state v:
+
+        v <- v + g^2;   w <- w - lr g / (sqrt(v) + eps)
     """
 
     name: Literal["adagrad"] = "adagrad"

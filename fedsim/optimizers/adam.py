@@ -1,4 +1,4 @@
-"""The client optimizer `adam`."""
+"""Adam for local training, selected by `client: {optimizer: adam}`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Adam(Optimizer):
-    """torch.optim.Adam, with bias correction.
+    """Adam for local training, with bias correction, computed as in `torch.optim.Adam`.
 
     Kingma and Ba, "Adam: a method for stochastic optimization", ICLR 2015, Algorithm 1. The state is m and v. Step t:
 
@@ -38,10 +38,10 @@ class Adam(Optimizer):
         first.lerp_(gradient, 1 - beta1)
         second.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
         if isinstance(count, int | float):  # same operations as torch.optim, for bitwise identical results
-            below = (second.sqrt() / (1 - beta2**count) ** 0.5).add_(self.eps)
-            weight.addcdiv_(first, below, value=-(rate / (1 - beta1**count)))
+            denominator = (second.sqrt() / (1 - beta2**count) ** 0.5).add_(self.eps)
+            weight.addcdiv_(first, denominator, value=-(rate / (1 - beta1**count)))
         else:
-            root, size = (1 - beta2**count) ** 0.5, rate / (1 - beta1**count)
+            root, step_size = (1 - beta2**count) ** 0.5, rate / (1 - beta1**count)
             # The powers are computed in float64, because 1 - beta2**count is tiny at first.
-            below = second.sqrt().div_(root.to(weight.dtype)).add_(self.eps)
-            weight.sub_(first.mul(size.to(weight.dtype)).div_(below))
+            denominator = second.sqrt().div_(root.to(weight.dtype)).add_(self.eps)
+            weight.sub_(first.mul(step_size.to(weight.dtype)).div_(denominator))

@@ -1,4 +1,4 @@
-"""The base class of client optimizers: a frozen config that takes one step on one tensor of many clients."""
+"""The base class of client optimizers, which update one parameter tensor of many clients at once."""
 
 from __future__ import annotations
 
@@ -13,15 +13,20 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Optimizer(ABC):
-    """The options and the step of a client optimizer. A subclass defines `name: Literal["..."]`.
+    """Base class of the optimizers for local training. A subclass is a frozen dataclass of the optimizer's options.
 
-    An optimizer keeps some state vectors per client, its *slots*. They have the parameters' size and start at zero.
+    An optimizer keeps state vectors for each client, such as momentum. They have the parameters' size and start at
+    zero. The field `name` selects the optimizer in a scenario.
+
+    Examples
+    --------
+        client: {optimizer: adam, lr: 0.001, betas: [0.9, 0.99]}
     """
 
     name: str
     """The name that selects this optimizer in a scenario."""
     weight_decay: float = 0.0
-    """The L2 coefficient. It is added to the gradient, or shrinks the weights directly if `decoupled`."""
+    """The L2 coefficient. It is added to the gradient, or shrinks the weights directly, as in AdamW."""
 
     decoupled: ClassVar[bool] = False
     """Whether `step` applies weight decay to the weights, instead of the caller adding it to the gradient."""
@@ -31,16 +36,20 @@ class Optimizer(ABC):
     @property
     @abstractmethod
     def slots(self) -> int:
-        """The number of state vectors per client."""
+        """The number of model-sized state vectors, such as momentum, that the optimizer keeps per client."""
 
     @abstractmethod
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
-        """Update `weight` (A, *shape) and the slots in place. The gradient and the slots have the same shape.
+        """Take one optimizer step on a parameter tensor of a batch of clients, in place.
 
-        `count` is the number of this step, starting at 1. If it differs between clients, it is a float64 tensor (A, 1,
-        ...).
+        Parameters
+        ----------
+        weight, gradient : the tensor and its gradient, with one client per entry of the first axis.
+        slots : the optimizer's state tensors, with the same shape. They are updated in place too.
+        rate : the learning rate.
+        count : the number of this step, from 1. If it differs between clients, a float64 tensor that broadcasts.
         """
 
     def problems(self) -> Iterator[tuple[str, str]]:

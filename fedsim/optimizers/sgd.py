@@ -1,4 +1,4 @@
-"""The client optimizer `sgd`."""
+"""SGD with optional momentum for local training, the default of `client.optimizer`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Sgd(Optimizer):
-    """torch.optim.SGD: v <- momentum v + g; w <- w - lr v; with nesterov w <- w - lr (g + momentum v).
+    """SGD for local training, with optional heavy-ball or Nesterov momentum, computed as in `torch.optim.SGD`.
 
-    Heavy-ball momentum is from Polyak 1964, and Nesterov's form is from Sutskever et al., ICML 2013. Without momentum,
-    the optimizer has no state.
+    With weights w, gradient g and velocity v (Polyak 1964; Sutskever et al., ICML 2013):
+
+        v <- momentum v + g;   w <- w - lr v,   or with `nesterov`   w <- w - lr (g + momentum v)
+
+    Without momentum, the optimizer has no state.
     """
 
     name: Literal["sgd"] = "sgd"

@@ -1,4 +1,4 @@
-"""The extension point `client.work`: a user's class with a `train` method."""
+"""Load custom local training for `client.work`: a user's class with a `train` method."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fedsim.plugins.reference import PluginRef
 
 
 def find_optional_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
-    """Return the optional arguments that a `train` method declares. `unbound` means that it still takes `self`."""
+    """Return which of `shared` and `client` a user's `train` method accepts. `unbound` means that it has `self`."""
     # The required arguments are passed by position, so they may have any name.
     names = [*inspect.signature(train).parameters]
     further = names[len(ARGUMENTS) + unbound :]
@@ -31,13 +31,13 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     if inspect.isroutine(target) or not callable(train):
         raise build_mismatch_error(extension_point, plugin_ref)
     signature = inspect.signature(train)
-    more = dict.fromkeys(find_optional_arguments(train, unbound=isinstance(target, type)))
+    optional = dict.fromkeys(find_optional_arguments(train, unbound=isinstance(target, type)))
     try:
         # None for self, where the function is not bound yet
-        signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **more)
+        signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **optional)
     except TypeError:
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has train{signature}; it is called with ({', '.join(ARGUMENTS)})"
+            extension_point, plugin_ref, f"defines train{signature}, but fedsim calls it with ({', '.join(ARGUMENTS)})"
         ) from None
     options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
 
@@ -45,12 +45,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         with running_user_code(str(plugin_ref.text)):
             return target(**self.options()) if isinstance(target, type) else target
 
-    own = {"build": build, "restores": callable(getattr(target, "restore", None))}
-    own["personalizes"] = callable(getattr(target, "personalize", None))
-    return build_plugin_config(extension_point, plugin_ref, "name", ClientWork, options=options, methods=own)
+    methods = {"build": build, "restores": callable(getattr(target, "restore", None))}
+    methods["personalizes"] = callable(getattr(target, "personalize", None))
+    return build_plugin_config(extension_point, plugin_ref, "name", ClientWork, options=options, methods=methods)
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.client_work", f"local work: a class with train({', '.join(ARGUMENTS)})", build_config_class
+    "fedsim.client_work", f"local training: a class with train({', '.join(ARGUMENTS)})", build_config_class
 )
 """The extension point for `client.work`."""

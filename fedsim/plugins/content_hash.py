@@ -19,7 +19,7 @@ SAMPLED_ITEMS = 16
 
 
 def is_frame(value: Any) -> bool:
-    """Return whether a value is a pandas frame."""
+    """Return whether a value is a pandas DataFrame, without importing pandas."""
     return _get_library_name(value) == "pandas" and hasattr(value, "columns")
 
 
@@ -29,15 +29,15 @@ def is_hub(value: Any) -> bool:
 
 
 def is_array(value: Any) -> bool:
-    """Return whether a value is a numpy array, a tensor, or a column of a pandas frame."""
+    """Return whether a value is a NumPy array, a PyTorch tensor or a pandas Series."""
     column = _get_library_name(value) == "pandas" and hasattr(value, "to_numpy") and not is_frame(value)
     return isinstance(value, np.ndarray) or column or (hasattr(value, "detach") and hasattr(value, "numpy"))
 
 
 def is_items(value: Any) -> bool:
     """Return whether a value is a map-style dataset, with `__len__` and `__getitem__`."""
-    named = isinstance(value, type | str | bytes | list | tuple | Mapping)
-    return not (named or is_array(value) or is_frame(value)) and all(
+    is_built_in = isinstance(value, type | str | bytes | list | tuple | Mapping)
+    return not (is_built_in or is_array(value) or is_frame(value)) and all(
         hasattr(value, name) for name in ("__len__", "__getitem__")
     )
 
@@ -57,23 +57,20 @@ def as_array(value: Any) -> npt.NDArray[Any]:
 
 
 def hash_examples(target: Any) -> str:
-    """Return a hash of the examples in a value, or an empty string if it holds none or they cannot be hashed."""
+    """Return a hash of all examples in a dataset object, or an empty string if it has none that can be hashed."""
     if not (isinstance(target, Mapping | list | tuple) or is_dataset(target)) or not len(target):
         return ""
-    known = is_items(target) and getattr(type(target), "__hash__", None) == object.__hash__
-    if known and target in _known:
-        inside, digest = _known[target]
-        if inside and inside == hash_object_contents(target):
+    is_cacheable = is_items(target) and getattr(type(target), "__hash__", None) == object.__hash__
+    if is_cacheable and target in _hash_cache:
+        state_hash, digest = _hash_cache[target]
+        if state_hash and state_hash == hash_object_contents(target):
             return digest
-    found = sha256()
+    hasher = sha256()
     with seeded_from_key(0), summing_loaded_sizes():  # items may use random transforms
-        digest = found.hexdigest()[:16] if _add(found, target) else ""
-    if known:
-        # last, because the dataset may have cached items meanwhile
-        _known[target] = (
-            hash_object_contents(target),
-            digest,
-        )
+        digest = hasher.hexdigest()[:16] if _update_hash(hasher, target) else ""
+    if is_cacheable:
+        # Hash the object's state last, because the dataset may have cached items in the meantime.
+        _hash_cache[target] = hash_object_contents(target), digest
     return digest
 
 
@@ -82,63 +79,63 @@ def hash_example_sample(target: Any) -> str:
 
     The hash is empty if the value holds no examples or they cannot be hashed.
     """
-    found = sha256()
+    hasher = sha256()
     with seeded_from_key(0):
-        sample = _sample(target)
-        return found.hexdigest()[:16] if sample is not target and _add(found, sample) else ""
+        sample = _summarize_datasets(target)
+        return hasher.hexdigest()[:16] if sample is not target and _update_hash(hasher, sample) else ""
 
 
-def _sample(value: Any) -> Any:
-    """Return a value in which each map-style dataset is replaced by a summary."""
+def _summarize_datasets(value: Any) -> Any:
+    """Replace each map-style dataset in a nested value by its length, its targets and a few of its items."""
     if isinstance(value, Mapping):
-        return {name: _sample(part) for name, part in value.items()}
+        return {name: _summarize_datasets(part) for name, part in value.items()}
     if isinstance(value, list | tuple):
-        return [_sample(part) for part in value]
+        return [_summarize_datasets(part) for part in value]
     if not is_items(value):
         return value
-    places = np.linspace(0, len(value) - 1, min(len(value), SAMPLED_ITEMS)).astype(np.int64).tolist()
-    return {"length": len(value), "targets": getattr(value, "targets", ()), "items": [value[k] for k in places]}
+    indices = np.linspace(0, len(value) - 1, min(len(value), SAMPLED_ITEMS)).astype(np.int64).tolist()
+    return {"length": len(value), "targets": getattr(value, "targets", ()), "items": [value[k] for k in indices]}
 
 
-_known: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
+_hash_cache: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
 """The cached hash of each dataset, whose items may be slow to load, with a hash of the object's state at that time."""
 
 
-def _add(found: Any, value: Any) -> bool:
+def _update_hash(hasher: Any, value: Any) -> bool:
     """Add a value to a hash. Return False if the value cannot be hashed."""
     if isinstance(value, Mapping):
         return all(isinstance(name, str) for name in value) and all(
-            _hash_named_value(found, name, value[name]) for name in sorted(value)
+            _hash_named_value(hasher, name, value[name]) for name in sorted(value)
         )
     if is_frame(value):
-        return all(_hash_named_value(found, str(name), value[name]) for name in value.columns)
+        return all(_hash_named_value(hasher, str(name), value[name]) for name in value.columns)
     if is_items(value):
-        return _add_items(found, value)
+        return _hash_items(hasher, value)
     if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
-        found.update(f"({len(value)})".encode())
-        return all(_add(found, part) for part in value)
+        hasher.update(f"({len(value)})".encode())
+        return all(_update_hash(hasher, part) for part in value)
     array = as_array(value)
     if array.dtype.hasobject and _get_library_name(value) == "pandas":  # text, dates, lists
         array = np.array([str(one.tolist() if isinstance(one, np.ndarray) else one) for one in array])
     if array.dtype.hasobject:
         return False
-    found.update(f"{array.dtype.str} {array.shape} ".encode())  # different arrays can have the same bytes
-    found.update(np.ascontiguousarray(array).tobytes())
+    hasher.update(f"{array.dtype.str} {array.shape} ".encode())  # different arrays can have the same bytes
+    hasher.update(np.ascontiguousarray(array).tobytes())
     return True
 
 
-def _add_items(found: Any, dataset: Any) -> bool:
-    """Add all items of a dataset to a hash, and remember them if reading them again would give the same items."""
-    if (known := get_cached_items(dataset)) is not None:
-        return all(_add(found, (np.asarray(x), y)) for x, y in zip(known.x, known.y, strict=True))
+def _hash_items(hasher: Any, dataset: Any) -> bool:
+    """Add all items of a dataset to a hash, and cache them if reading them again would give the same items."""
+    if (cached := get_cached_items(dataset)) is not None:
+        return all(_update_hash(hasher, (np.asarray(x), y)) for x, y in zip(cached.x, cached.y, strict=True))
     # The tensors of a TensorDataset are used directly, so a copy would be wasted.
     pairs = None if hasattr(dataset, "tensors") or holds_generator(dataset) else CachedItems(len(dataset))
     states = generator_states()
-    for place in range(len(dataset)):
-        item = dataset[place]
-        if not _add(found, item):
+    for index in range(len(dataset)):
+        item = dataset[index]
+        if not _update_hash(hasher, item):
             return False
-        if pairs is not None and ((place == 0 and generator_states() != states) or not _try_append_pair(pairs, item)):
+        if pairs is not None and ((index == 0 and generator_states() != states) or not _try_append_pair(pairs, item)):
             pairs = None
     # Random transforms must be drawn again under the run's seed, which is not known yet.
     if pairs is not None and pairs.y and generator_states() == states:
@@ -147,7 +144,7 @@ def _add_items(found: Any, dataset: Any) -> bool:
 
 
 def _try_append_pair(pairs: CachedItems, item: Any) -> bool:
-    """Append an item to `pairs` if it is a pair of an array like the earlier ones and a target."""
+    """Cache a dataset item if it is a (features, target) pair shaped like the earlier ones. Return whether it is."""
     if not isinstance(item, tuple | list) or len(item) != 2:
         return False
     features, target = item
@@ -164,9 +161,9 @@ def _try_append_pair(pairs: CachedItems, item: Any) -> bool:
     return True
 
 
-def _hash_named_value(found: Any, name: str, value: Any) -> bool:
-    found.update(f"{name} ".encode())
-    return _add(found, value)
+def _hash_named_value(hasher: Any, name: str, value: Any) -> bool:
+    hasher.update(f"{name} ".encode())
+    return _update_hash(hasher, value)
 
 
 def _get_library_name(value: Any) -> str:

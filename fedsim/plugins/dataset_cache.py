@@ -24,7 +24,7 @@ Array = npt.NDArray[Any]
 LARGE_BYTES = 10**9
 """fedsim warns before it loads more than this from datasets that could be read lazily."""
 
-_planned: ContextVar[list[int] | None] = ContextVar("planned", default=None)
+_total_bytes: ContextVar[list[int] | None] = ContextVar("planned", default=None)
 _cache: WeakKeyDictionary[Any, tuple[str, CachedItems]] = WeakKeyDictionary()
 """The items of each dataset, with a hash of the dataset's state when they were read."""
 
@@ -38,7 +38,7 @@ class CachedItems:
     y: list[Array] = field(default_factory=list)
 
     def append(self, x: Array, y: Array) -> None:
-        """Add the next item. Its features must have the shape of the first item's."""
+        """Cache the next (features, target) item of the dataset. All items must have features of the same shape."""
         if not self.y:
             warn_if_large(self.count * (x.nbytes + y.nbytes))
             self.x = np.zeros((self.count, *x.shape), x.dtype)
@@ -55,7 +55,7 @@ def cache_items(dataset: Any, pairs: CachedItems) -> None:
 
 
 def get_cached_items(dataset: Any) -> CachedItems | None:
-    """Return the remembered items of a dataset, or None if there are none or the dataset has changed since."""
+    """Return the cached items of a dataset, or None if there are none or the dataset has changed since."""
     with suppress(TypeError, KeyError):
         state, pairs = _cache[dataset]
         if state and state == hash_object_contents(dataset):
@@ -64,24 +64,24 @@ def get_cached_items(dataset: Any) -> CachedItems | None:
 
 
 def drop_cached_items(dataset: Any) -> None:
-    """Drop the remembered items of a dataset."""
+    """Remove a dataset's items from the in-memory cache."""
     with suppress(TypeError):
         _cache.pop(dataset, None)
 
 
 @contextmanager
 def summing_loaded_sizes() -> Iterator[None]:
-    """Add up the sizes passed to `warn_if_large` inside this block, for example for one dataset per client."""
-    token = _planned.set([0])
+    """Make the large-memory warning consider the total size of all datasets that are loaded inside this block."""
+    token = _total_bytes.set([0])
     try:
         yield
     finally:
-        _planned.reset(token)
+        _total_bytes.reset(token)
 
 
 def warn_if_large(size: int) -> None:
-    """Note that `size` bytes are about to be loaded, and warn if the total passes `LARGE_BYTES`."""
-    total = _planned.get() or [0]
+    """Record that `size` bytes of data are about to be loaded into memory, and warn if the total exceeds 1 GB."""
+    total = _total_bytes.get() or [0]
     before, total[0] = total[0], total[0] + size
     if before <= LARGE_BYTES < total[0]:
         log.warning(

@@ -11,14 +11,16 @@ from importlib import metadata
 
 def entry_points(group: str) -> dict[str, metadata.EntryPoint]:
     """Return the entry points of a group by name, including those of packages installed since this process started."""
-    places = []
-    for place in sys.path:
+    folders = []
+    for folder in sys.path:
         with suppress(OSError):
-            places.append((os.path.abspath(place), os.stat(place or ".").st_mtime_ns))
-    return {point.name: point for point in sorted(_read(group, tuple(places)), key=lambda point: point.name)}
+            folders.append((os.path.abspath(folder), os.stat(folder or ".").st_mtime_ns))
+    return {
+        point.name: point for point in sorted(_read_entry_points(group, tuple(folders)), key=lambda point: point.name)
+    }
 
 
 @lru_cache(maxsize=64)
-def _read(group: str, places: tuple[tuple[str, int], ...]) -> metadata.EntryPoints:
-    """Read the entry points. `places` is part of the cache key, so that a change on `sys.path` is noticed."""
+def _read_entry_points(group: str, folders: tuple[tuple[str, int], ...]) -> metadata.EntryPoints:
+    """Read a group's entry points. `folders` is only a cache key, so that a change on `sys.path` is noticed."""
     return metadata.entry_points(group=group)

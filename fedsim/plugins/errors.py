@@ -43,8 +43,8 @@ def place_of_error(error: BaseException) -> str:
     """Return FILE:LINE of the innermost user code in an error's traceback, or an empty string if there is none."""
     if isinstance(error, SyntaxError) and error.filename and not is_library(error.filename):
         return f"{error.filename}:{error.lineno or 1}"
-    seen = [f for f in traceback.extract_tb(error.__traceback__) if not is_library(f.filename)]
-    return f"{seen[-1].filename}:{seen[-1].lineno}" if seen else ""
+    frames = [f for f in traceback.extract_tb(error.__traceback__) if not is_library(f.filename)]
+    return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
 
 
 def format_error(error: BaseException) -> str:
@@ -53,15 +53,15 @@ def format_error(error: BaseException) -> str:
     >>> format_error(ValueError("no"))
     'ValueError: no'
     """
-    place = place_of_error(error)
+    location = place_of_error(error)
     text = error.msg if isinstance(error, SyntaxError) else " ".join(str(error).split())
-    said = f"{type(error).__name__}: {text}" if text else type(error).__name__
-    return f"{place}: {said}" if place else said
+    summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
+    return f"{location}: {summary}" if location else summary
 
 
 @contextmanager
-def running_user_code(what: str, *key: int) -> Iterator[None]:
-    """Turn any exception of user code into a PluginError whose message starts with `what`.
+def running_user_code(label: str, *key: int) -> Iterator[None]:
+    """Turn any exception of user code inside this block into a PluginError whose message starts with `label`.
 
     fedsim's own errors pass through. Inside the block, unseeded random generators are rejected. If a `key` is given,
     the global generators are seeded with it.
@@ -72,20 +72,20 @@ def running_user_code(what: str, *key: int) -> Iterator[None]:
     except FedsimError:
         raise
     except Exception as error:
-        raise wrap_user_error(what, error) from error
+        raise wrap_user_error(label, error) from error
 
 
-def wrap_user_error(what: str, error: BaseException) -> PluginError:
-    """Wrap an exception of user code in the error that ends the run."""
-    return PluginError(f"{what}: {format_error(error)}", "".join(traceback.format_exception(error)))
+def wrap_user_error(label: str, error: BaseException) -> PluginError:
+    """Convert an exception of user code to a PluginError with a one-line message and the full traceback."""
+    return PluginError(f"{label}: {format_error(error)}", "".join(traceback.format_exception(error)))
 
 
-def wrap_user_method(method: Callable[..., Any], what: str) -> Callable[..., Any]:
+def wrap_user_method(method: Callable[..., Any], label: str) -> Callable[..., Any]:
     """Wrap a method of user code so that its exceptions are reported with the user's file and line."""
 
     @wraps(method)
-    def calling(*given: Any, **named: Any) -> Any:
-        with running_user_code(what):
-            return method(*given, **named)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        with running_user_code(label):
+            return method(*args, **kwargs)
 
-    return calling
+    return wrapper

@@ -2,10 +2,11 @@
 
 A scenario key accepts plugins if its type names an extension point:
 
-    AnyStrategy = Annotated[Any, OneOf("name", catalogue, ExtensionPoint("fedsim.strategies", WHAT, config))]
+    point = ExtensionPoint("fedsim.strategies", "a strategy", build_config)
+    AnyStrategy = Annotated[Any, OneOf("name", get_catalog, point)]
 
-`config` turns a resolved reference (`PluginRef`) into a frozen dataclass whose fields are the key and the plugin's
-options, usually with `build_plugin_config`. If the plugin is unsuitable, it raises `InvalidPluginError`.
+`build_config` turns a resolved reference (`PluginRef`) into a frozen dataclass whose fields are the key and the
+plugin's options, usually with `build_plugin_config`. If the plugin is unsuitable, it raises `InvalidPluginError`.
 Validation, hashing, `--set`, sweeps, the schema, and sending the code to other machines then work as for a built-in.
 """
 
@@ -42,7 +43,7 @@ LISTS = (Sequence, Collection, Iterable, set, frozenset)
 
 @dataclass(frozen=True)
 class PluginOption:
-    """An option of a plugin: a key next to the reference in the scenario."""
+    """An option of a plugin: a parameter of the user's class or function that can be set in the scenario."""
 
     name: str
     annotation: Any
@@ -52,7 +53,7 @@ class PluginOption:
 
 
 class PluginConfig:
-    """The mixin of every config class that was built from a plugin."""
+    """The mixin of every config class that fedsim generates for a user's plugin."""
 
     plugin_ref: ClassVar[PluginRef]
     extension_point: ClassVar[ExtensionPoint]
@@ -62,13 +63,14 @@ class PluginConfig:
     def options(self) -> dict[str, Any]:
         """Return the plugin's options by name, with paths resolved from the scenario's folder."""
         return {
-            one.name: placed(getattr(self, one.name), one.annotation, self.plugin_ref.folder) for one in self.passed
+            option.name: placed(getattr(self, option.name), option.annotation, self.plugin_ref.folder)
+            for option in self.passed
         }
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
         """Return the plugin's source files, in addition to the input files that its options name."""
-        above = getattr(super(), "inputs", None)
-        return {**({} if above is None else above(folder)), self.key: self.plugin_ref.files}
+        inherited = getattr(super(), "inputs", None)
+        return {**({} if inherited is None else inherited(folder)), self.key: self.plugin_ref.files}
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
@@ -76,9 +78,9 @@ class PluginConfig:
         return _rebuild_config, (self.extension_point, self.plugin_ref, values)
 
 
-def copy_for_plugin(part: object, given: T) -> T:
-    """Return `given`, or a deep copy if `part` is a plugin, which might modify it in place."""
-    return deepcopy(given) if isinstance(part, PluginConfig) else given
+def copy_for_plugin(component: object, value: T) -> T:
+    """Return a deep copy of `value` if `component` is a plugin, which might modify it; else `value` itself."""
+    return deepcopy(value) if isinstance(component, PluginConfig) else value
 
 
 def _rebuild_config(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
@@ -91,15 +93,16 @@ def _no_keys(value: Any) -> Collection[str]:
 
 @dataclass(frozen=True)
 class ExtensionPoint:
-    """An extension point: the kind of plugin that a scenario key accepts.
+    """A place in a scenario that accepts plugins, with the function that validates and wraps them.
 
     Attributes
     ----------
     group : the entry point group in which installed packages register such plugins.
-    what : a description of a valid plugin, for the error "must be {what}".
-    config : builds the config class of a plugin, or raises InvalidPluginError.
-    takes : says whether a plain Python value, such as a mapping of arrays, is meant as a plugin; None if none is.
-    beside : returns the keys of the section that are kept when such a value replaces the section.
+    description : what a valid plugin is, for the error "must be {description}".
+    build_config : builds the config class of a plugin, or raises InvalidPluginError.
+    accepts_value : says whether a plain Python value, such as a mapping of arrays, is meant as a plugin. None means
+        that no plain value is.
+    get_kept_keys : returns the keys of the scenario section that are kept when such a value replaces the section.
     """
 
     group: str
@@ -109,19 +112,20 @@ class ExtensionPoint:
     beside: Callable[[Any], Collection[str]] = field(default=_no_keys, repr=False)
 
     def list_installed_names(self) -> Collection[str]:
-        """Return the names that installed packages have registered."""
+        """Return the plugin names that installed packages have registered for this extension point."""
         return entry_points(self.group)
 
-    def is_plugin_name(self, word: Any) -> bool:
+    def is_plugin_name(self, name: Any) -> bool:
         """Return whether a name that is not a built-in refers to a plugin."""
-        return isinstance(word, PythonObject) or (
-            isinstance(word, str) and (is_reference(word) or word in self.list_installed_names())
+        return isinstance(name, PythonObject) or (
+            isinstance(name, str) and (is_reference(name) or name in self.list_installed_names())
         )
 
     def resolve_config_class(self, word: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
-        """Return the config class for a reference or an object; `keys` are the other keys of its section.
+        """Load a plugin by its reference or from a Python object, and return the config class generated for it.
 
-        `hashing` says how many examples are read to identify an object that is a dataset.
+        `keys` are the other keys of its scenario section. If the object is a dataset, `hashing` says how many of its
+        examples are read to identify it.
 
         Raises
         ------
@@ -137,22 +141,29 @@ class ExtensionPoint:
     def config_of(self, plugin_ref: PluginRef) -> type:
         """Return the config class of a plugin. The same class is returned for as long as it is in use."""
         # with **kwargs, the section's keys are its options
-        kept = plugin_ref.given if takes_any_keyword(plugin_ref.target) else ()
+        option_keys = plugin_ref.given if takes_any_keyword(plugin_ref.target) else ()
         # The id cannot be reused, because the cached class keeps the target alive.
         files = tuple(plugin_ref.files.items())
-        known = (self.group, str(plugin_ref.text), id(plugin_ref.target), tuple(sorted(kept)), files, plugin_ref.folder)
-        made = _made.get(known)
-        if made is None:
+        cache_key = (
+            self.group,
+            str(plugin_ref.text),
+            id(plugin_ref.target),
+            tuple(sorted(option_keys)),
+            files,
+            plugin_ref.folder,
+        )
+        config_class = _config_classes.get(cache_key)
+        if config_class is None:
             clear_class_caches()
-            made = _made[known] = self.config(self, plugin_ref)
-        return made
+            config_class = _config_classes[cache_key] = self.config(self, plugin_ref)
+        return config_class
 
 
-_made: WeakValueDictionary[Any, type] = WeakValueDictionary()
+_config_classes: WeakValueDictionary[Any, type] = WeakValueDictionary()
 
 
 def takes_any_keyword(target: Any) -> bool:
-    """Return whether a function or class has `**kwargs`, and so receives the unknown keys of its section."""
+    """Return whether a plugin function or class has `**kwargs`, and so accepts any option from the scenario."""
     if is_dataclass(target) or not callable(target):
         return False
     try:
@@ -162,16 +173,11 @@ def takes_any_keyword(target: Any) -> bool:
 
 
 def build_mismatch_error(extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = "") -> InvalidPluginError:
-    """Return the error for a plugin that does not fit its extension point."""
-    kind = (
-        "class"
-        if isinstance(plugin_ref.target, type)
-        else "function"
-        if inspect.isroutine(plugin_ref.target)
-        else "object"
-    )
-    called = f"{plugin_ref.location}: the {kind} {plugin_ref.name or plugin_ref.text}"
-    return InvalidPluginError(f"{called} {why}" if why else f"must be {extension_point.what}; {called} is not")
+    """Return the error for a plugin of the wrong kind or with a wrong signature. `why` says what is wrong."""
+    target = plugin_ref.target
+    kind = "class" if isinstance(target, type) else "function" if inspect.isroutine(target) else "object"
+    subject = f"{plugin_ref.location}: the {kind} {plugin_ref.name or plugin_ref.text}"
+    return InvalidPluginError(f"{subject} {why}" if why else f"must be {extension_point.what}; {subject} is not")
 
 
 def check_subclass(
@@ -179,7 +185,7 @@ def check_subclass(
 ) -> type[Any]:
     """Return a user's class after checking that it is a concrete frozen dataclass derived from one of `bases`.
 
-    `needs` names the required methods for the error message, as in "a rule has start, ask and step".
+    `needs` names the required methods for the error message, as in "a rule must define start, ask and step".
     """
     cls = plugin_ref.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
@@ -188,15 +194,17 @@ def check_subclass(
         raise build_mismatch_error(
             extension_point, plugin_ref, "needs the decorator @dataclass(frozen=True, kw_only=True)"
         )
-    lacking = sorted(getattr(cls, "__abstractmethods__", ()))
-    if lacking:
-        raise build_mismatch_error(extension_point, plugin_ref, f"lacks {' and '.join(lacking)}; {needs}")
+    missing = sorted(getattr(cls, "__abstractmethods__", ()))
+    if missing:
+        raise build_mismatch_error(extension_point, plugin_ref, f"lacks {' and '.join(missing)}; {needs}")
     hints = _resolve_type_hints(cls)
-    for one in fields(cls):
-        for kind in _walk_annotation(hints.get(one.name)):
+    for option in fields(cls):
+        for kind in _walk_annotation(hints.get(option.name)):
             if isinstance(kind, type) and issubclass(kind, Path | Enum):
-                what = f"has a field {one.name!r} of type {kind.__name__}; this type is not supported here: use str"
-                raise build_mismatch_error(extension_point, plugin_ref, what)
+                problem = (
+                    f"has a field {option.name!r} of type {kind.__name__}; this type is not supported here: use str"
+                )
+                raise build_mismatch_error(extension_point, plugin_ref, problem)
     return cls
 
 
@@ -224,28 +232,28 @@ def build_plugin_config(
     key : the key that holds the reference.
     options : the arguments of the user's code.
     methods : methods that override those of `base`.
-    guard : methods of `base` whose exceptions are reported with the user's file and line.
-    yields : keys of `base` that a plugin's option of the same name may replace.
+    wrapped_methods : methods of `base` whose exceptions are reported with the user's file and line.
+    replaceable_keys : keys of `base` that a plugin's option of the same name may replace.
     """
-    own = {f.name for f in fields(base)} if is_dataclass(base) else set()
-    options = [option for option in options if not (option.loose and option.name in own)]
+    base_keys = {f.name for f in fields(base)} if is_dataclass(base) else set()
+    options = [option for option in options if not (option.loose and option.name in base_keys)]
     names = {option.name for option in options}
-    if taken := sorted(names & (own - {*yields} | {key})):
+    if clashes := sorted(names & (base_keys - {*yields} | {key})):
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"has a parameter {taken[0]!r}, which clashes with a key of this section; rename it",
+            f"has a parameter {clashes[0]!r}, which clashes with a key of this section; rename it",
         )
-    if taken := sorted(name for name in names - own if name in (methods or {}) or _has_member(base, name)):
+    if clashes := sorted(name for name in names - base_keys if name in (methods or {}) or _has_member(base, name)):
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has a parameter {taken[0]!r}, a name that fedsim reserves here; rename it"
+            extension_point, plugin_ref, f"has a parameter {clashes[0]!r}, a name that fedsim reserves here; rename it"
         )
-    parts: list[Any] = [(key, WORD, field(default=plugin_ref.text))]
+    config_fields: list[Any] = [(key, WORD, field(default=plugin_ref.text))]
     for option in options:
         default = option.default
         # A factory, because dataclasses reject a list as a default.
-        given = field() if default is MISSING else field(default_factory=partial(_identity, default))
-        parts.append((option.name, option.annotation, given))
+        definition = field() if default is MISSING else field(default_factory=partial(_identity, default))
+        config_fields.append((option.name, option.annotation, definition))
     namespace: dict[str, Any] = {
         "plugin_ref": plugin_ref,
         "extension_point": extension_point,
@@ -263,24 +271,26 @@ def build_plugin_config(
     name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
     try:
         cls: type = make_dataclass(
-            name, parts, bases=(PluginConfig, base), frozen=True, kw_only=True, namespace=namespace
+            name, config_fields, bases=(PluginConfig, base), frozen=True, kw_only=True, namespace=namespace
         )
         get_type_hints(cls, include_extras=True)
     except (TypeError, NameError, AttributeError, ValueError) as error:
-        raise build_mismatch_error(extension_point, plugin_ref, f"cannot be read: {format_error(error)}") from error
+        raise build_mismatch_error(
+            extension_point, plugin_ref, f"has options that cannot be read: {format_error(error)}"
+        ) from error
     return cls
 
 
 def _has_member(base: type, name: str) -> bool:
     """Return whether a config class already has a method or attribute of this name."""
-    return any(name in vars(one) or name in inspect.get_annotations(one) for one in (*base.__mro__, PluginConfig))
+    return any(name in vars(cls) or name in inspect.get_annotations(cls) for cls in (*base.__mro__, PluginConfig))
 
 
 def _get_own_docstring(target: Any) -> str:
     """Return the docstring of a class or function, unless it is inherited or generated by `dataclass`."""
-    whose = target if hasattr(target, "__qualname__") else type(target)
-    text = inspect.cleandoc(vars(whose).get("__doc__") or "") if isinstance(whose, type) else inspect.getdoc(whose)
-    return "" if not text or (is_dataclass(whose) and text.startswith(f"{whose.__name__}(")) else text
+    owner = target if hasattr(target, "__qualname__") else type(target)
+    text = inspect.cleandoc(vars(owner).get("__doc__") or "") if isinstance(owner, type) else inspect.getdoc(owner)
+    return "" if not text or (is_dataclass(owner) and text.startswith(f"{owner.__name__}(")) else text
 
 
 def _identity(value: Any) -> Any:
@@ -290,7 +300,7 @@ def _identity(value: Any) -> Any:
 def read_plugin_options(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, *, without: Collection[str] = (), target: Any = None
 ) -> tuple[tuple[PluginOption, ...], frozenset[str]]:
-    """Return the options of a class or function, and which of the names in `without` its signature has.
+    """Return the scenario options of a plugin class or function, and which names of `without` it accepts.
 
     The options are the fields of a dataclass, or else the parameters of the signature. `without` lists the parameters
     that fedsim supplies itself.
@@ -307,14 +317,14 @@ def read_plugin_options(
         raise build_mismatch_error(
             extension_point, plugin_ref, f"has a signature that cannot be read: {error}"
         ) from error
-    found, named, free = [], set(), False
+    options, supplied, has_kwargs = [], set(), False
     for name, parameter in signature.parameters.items():
         if parameter.kind is parameter.VAR_KEYWORD:
-            free = True
+            has_kwargs = True
         elif parameter.kind is parameter.VAR_POSITIONAL:
             continue
         elif name in without:
-            named.add(name)
+            supplied.add(name)
         elif parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
                 raise build_mismatch_error(
@@ -325,56 +335,59 @@ def read_plugin_options(
             annotation = _adapt_type_to_yaml(hints.get(name, Path if isinstance(default, Path) else Any))
             default = default if annotation is Any else _format_default(default)
             if default is MISSING or is_plain(default):
-                found.append(PluginOption(name, annotation, default))
-    if free:
-        known = {option.name for option in found} | {*without}
-        found += [PluginOption(name, Any, loose=True) for name in plugin_ref.given if name not in known]
-    return tuple(found), frozenset(named)
+                options.append(PluginOption(name, annotation, default))
+    if has_kwargs:
+        known = {option.name for option in options} | {*without}
+        options += [PluginOption(name, Any, loose=True) for name in plugin_ref.given if name not in known]
+    return tuple(options), frozenset(supplied)
 
 
 def _resolve_type_hints(target: Any) -> dict[str, Any]:
-    whose = target
+    owner = target
     if isinstance(target, type) and not is_dataclass(target):
-        found: Any = vars(target).get("__init__") or getattr(target, "__init__", None)
-        whose = found if inspect.isfunction(found) else target.__new__
+        init: Any = vars(target).get("__init__") or getattr(target, "__init__", None)
+        owner = init if inspect.isfunction(init) else target.__new__
     try:
-        return get_type_hints(whose, include_extras=True)
+        return get_type_hints(owner, include_extras=True)
     except TypeError:
         return {}
     except UNREADABLE:
-        return _resolve_annotations_separately(whose)
+        return _resolve_annotations_separately(owner)
 
 
-def _resolve_annotations_separately(whose: Any) -> dict[str, Any]:
+def _resolve_annotations_separately(owner: Any) -> dict[str, Any]:
     """Resolve the annotations of a class or function one at a time, using Any for those that cannot be resolved.
 
     For a class, Any is written back to its annotations, because other code resolves them from the class.
     """
-    found: dict[str, Any] = {}
-    for one in reversed(whose.__mro__) if isinstance(whose, type) else (inspect.unwrap(whose),):
-        if isinstance(one, type):
-            known, own = getattr(sys.modules.get(one.__module__), "__dict__", {}), vars(one).get("__annotations__", {})
+    hints: dict[str, Any] = {}
+    for definer in reversed(owner.__mro__) if isinstance(owner, type) else (inspect.unwrap(owner),):
+        if isinstance(definer, type):
+            namespace, annotations = (
+                getattr(sys.modules.get(definer.__module__), "__dict__", {}),
+                vars(definer).get("__annotations__", {}),
+            )
         else:
-            known, own = one.__globals__, inspect.get_annotations(one)
-        for name, hint in own.items():
+            namespace, annotations = definer.__globals__, inspect.get_annotations(definer)
+        for name, hint in annotations.items():
             try:
                 alone = type(name, (), {"__annotations__": {name: hint}})
-                found |= get_type_hints(alone, known, dict(vars(one)), include_extras=True)
+                hints |= get_type_hints(alone, namespace, dict(vars(definer)), include_extras=True)
             except UNREADABLE:
-                found[name] = own[name] = Any
-    return found
+                hints[name] = annotations[name] = Any
+    return hints
 
 
 def _get_parameter_default(target: Any, name: str, parameter: inspect.Parameter) -> Any:
     if is_dataclass(target):
-        one = next((f for f in fields(target) if f.name == name), None)
-        if one is not None and one.default_factory is not MISSING:
-            return one.default_factory()
+        option = next((f for f in fields(target) if f.name == name), None)
+        if option is not None and option.default_factory is not MISSING:
+            return option.default_factory()
     return MISSING if parameter.default is parameter.empty else parameter.default
 
 
 def is_plain(value: Any) -> bool:
-    """Return whether a scenario file can hold a value."""
+    """Return whether a value can be written in a scenario file: scalars, and lists, mappings and configs of them."""
     if isinstance(value, Mapping):
         return all(isinstance(key, str) and is_plain(inner) for key, inner in value.items())
     if isinstance(value, list | tuple):

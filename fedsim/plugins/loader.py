@@ -31,13 +31,13 @@ PACKAGE = "fedsim_code"
 
 @dataclass(frozen=True)
 class Source:
-    """The source code of one module.
+    """The source code of one module of user code, in a form that can be sent to another machine.
 
     Attributes
     ----------
     path, text : the file and its contents.
     package : the folder of a package (empty if it has no folder), or None for a plain module.
-    beside : the package whose modules this one may import by bare name, as a script does; empty if there is none.
+    script_package : the package whose modules this one may import by bare name, as a script does; or empty.
     """
 
     path: str
@@ -51,7 +51,7 @@ Sources = Mapping[str, Source]
 
 
 class _Loader:
-    """Executes a module's source, with imports resolved in its own folder first."""
+    """An import loader for user code, which resolves the module's imports in its own folder first."""
 
     def __init__(self, name: str, source: Source) -> None:
         self._name, self._source = name, source
@@ -60,7 +60,7 @@ class _Loader:
         """Use Python's default module creation."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Execute the source in a module."""
+        """Execute the user's source code in a newly created module."""
         module.__file__ = self._source.path or None
         root = ".".join(self._name.split(".")[:2])
         if self._name.startswith(f"{PACKAGE}.") and self._name != root:
@@ -72,12 +72,12 @@ class _Loader:
         exec(self.get_code(self._name), module.__dict__)
 
     def get_code(self, name: str) -> CodeType:
-        """Return the compiled source."""
+        """Compile the module's source code to a code object."""
         # dont_inherit: this file's `from __future__` must not apply to user code.
         return compile(self._source.text, self._source.path or f"<{name}>", "exec", dont_inherit=True)
 
     def get_source(self, name: str) -> str:
-        """Return the text, for tracebacks on machines that have no such file."""
+        """Return the module's source text, so that tracebacks work on machines that do not have the file."""
         return self._source.text.decode("utf-8", "replace")
 
     def is_package(self, name: str) -> bool:
@@ -89,7 +89,7 @@ class _Finder:
     """Finds the modules under `fedsim_code`, and modules whose sources were received from another machine."""
 
     def __init__(self) -> None:
-        self.given: dict[str, Source] = {}
+        self.received: dict[str, Source] = {}
         self.roots: dict[str, ModuleFolder] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
@@ -104,8 +104,8 @@ class _Finder:
         return spec
 
     def _find_source(self, name: str) -> Source | None:
-        if name in self.given:
-            return self.given[name]
+        if name in self.received:
+            return self.received[name]
         package, _, rest = name.partition(".")
         if package != PACKAGE:
             return None
@@ -118,45 +118,47 @@ class _Finder:
 _finder = _Finder()
 
 
-class _Listing:
+class _ReceivedPackageFinder:
     """Lists the modules of a package whose folder is on another machine, for `pkgutil.iter_modules(__path__)`."""
 
     def __init__(self, path: str) -> None:
-        self._packages = [name for name, source in _finder.given.items() if source.package == path]
+        self._packages = [name for name, source in _finder.received.items() if source.package == path]
         if not path or not self._packages or os.path.isdir(path):
             raise ImportError(path)
 
     def iter_modules(self, prefix: str = "") -> list[tuple[str, bool]]:
-        """Return the names of the modules, and whether each is a package."""
-        inside = {n.rpartition(".")[2]: s for n, s in _finder.given.items() if n.rpartition(".")[0] in self._packages}
+        """Return the names of the package's received modules, and whether each one is a package."""
+        inside = {
+            n.rpartition(".")[2]: s for n, s in _finder.received.items() if n.rpartition(".")[0] in self._packages
+        }
         return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
 
     def find_spec(self, name: str, target: object = None) -> None:
-        """Find nothing: `_Finder` loads these modules."""
+        """Return None, because this finder only lists modules. `_Finder` loads them."""
 
 
 def _make_import_function(root: str, beside: str) -> Any:
     """Return the `__import__` for the modules of a folder, which prefers that folder's own modules."""
 
-    def importing(
+    def import_locally(
         name: str,
         globals: Mapping[str, Any] | None = None,
         locals: Mapping[str, Any] | None = None,
         fromlist: Sequence[str] | None = (),
         level: int = 0,
     ) -> ModuleType:
-        first, dot, rest = name.partition(".")
-        own = _resolve_local_name(root, beside, first) if level == 0 else None
-        if own is not None:
-            module = builtins.__import__(f"{own}{dot}{rest}", globals, locals, fromlist or ("__name__",), 0)
-            return module if fromlist else sys.modules[own]  # `import a.b` binds a
+        top_name, dot, rest = name.partition(".")
+        local_name = _resolve_local_name(root, beside, top_name) if level == 0 else None
+        if local_name is not None:
+            module = builtins.__import__(f"{local_name}{dot}{rest}", globals, locals, fromlist or ("__name__",), 0)
+            return module if fromlist else sys.modules[local_name]  # `import a.b` binds a
         module = builtins.__import__(name, globals, locals, fromlist or (), level)
-        return _Importlib(root, beside) if module is importlib else module
+        return _LocalImportlib(root, beside) if module is importlib else module
 
-    return importing
+    return import_locally
 
 
-class _Importlib(ModuleType):
+class _LocalImportlib(ModuleType):
     """`importlib` for user modules: `import_module` prefers their own folder, as `import` does."""
 
     def __init__(self, root: str, beside: str) -> None:
@@ -167,26 +169,32 @@ class _Importlib(ModuleType):
         return getattr(importlib, name)
 
     def import_module(self, name: str, package: str | None = None) -> ModuleType:
-        """Import a module by its name."""
-        first, dot, rest = name.partition(".")
-        own = _resolve_local_name(*self._where, first) if first else None  # a relative name begins with its dot
-        return importlib.import_module(name if own is None else f"{own}{dot}{rest}", package)
+        """Import a module by name, looking in the user's folder before the usual places."""
+        top_name, dot, rest = name.partition(".")
+        local_name = (
+            _resolve_local_name(*self._where, top_name) if top_name else None
+        )  # a relative name begins with its dot
+        return importlib.import_module(name if local_name is None else f"{local_name}{dot}{rest}", package)
 
 
-def _resolve_local_name(root: str, beside: str, first: str) -> str | None:
+def _resolve_local_name(root: str, beside: str, top_name: str) -> str | None:
     """Return the full module name for a bare name in a user folder, or None if the folder has no such module."""
     folder = _finder.roots.get(root.rpartition(".")[2])
     if folder is not None:
-        dotted = folder.resolve_bare_name(first)
+        dotted = folder.resolve_bare_name(top_name)
         return dotted and folder.get_full_name(dotted)
-    near = [f"{root}.{beside}.{first}"] if beside and not _is_installed(first) else []
-    return next((name for name in (*near, f"{root}.{first}") if name in _finder.given), None)
+    sibling = [f"{root}.{beside}.{top_name}"] if beside and not _is_installed(top_name) else []
+    return next((name for name in (*sibling, f"{root}.{top_name}") if name in _finder.received), None)
 
 
 class ModuleFolder:
-    """A folder from which user modules are imported.
+    """A folder from which the modules of user code are imported.
 
-    `prefix` is prepended to their names, and is empty for an ordinary import. For `beside`, see `Source`.
+    Attributes
+    ----------
+    path : the folder.
+    prefix : the private package name that is put before the modules' names. Empty for an ordinary import.
+    beside : the subpackage whose modules can be imported by bare name, as from a script in it; or empty.
     """
 
     def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
@@ -194,31 +202,27 @@ class ModuleFolder:
         self.loaded: dict[str, Source] = {}
 
     def get_full_name(self, dotted: str) -> str:
-        """Return the full name of a module of this folder."""
+        """Return the name under which a module of this folder appears in `sys.modules`."""
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
-    def has_module(self, first: str) -> bool:
-        """Return whether this folder has a top-level name. An installed package wins over a plain subfolder."""
-        if first == "fedsim":  # a user's folder with this name must not hide fedsim itself
+    def has_module(self, top_name: str) -> bool:
+        """Return whether this folder has a top-level module of this name. Installed packages hide plain subfolders."""
+        if top_name == "fedsim":  # a user's folder with this name must not hide fedsim itself
             return False
-        return self._contains(first, first)
+        return self._contains(top_name, top_name)
 
-    def _contains(self, dotted: str, first: str) -> bool:
+    def _contains(self, dotted: str, top_name: str) -> bool:
         base = os.path.join(self.path, *dotted.split("."))
         if os.path.isfile(f"{base}.py") or os.path.isfile(os.path.join(base, "__init__.py")):
             return True
-        return (
-            os.path.isdir(base)
-            and any(n.endswith(".py") for n in os.listdir(base))
-            and not _is_importable_elsewhere(first)
-        )
+        return os.path.isdir(base) and any(n.endswith(".py") for n in os.listdir(base)) and not is_importable(top_name)
 
-    def resolve_bare_name(self, first: str) -> str | None:
-        """Return the dotted name of the module in this folder that a bare name refers to, or None."""
-        near = f"{self.beside}.{first}"
-        if self.beside and first != "fedsim" and self._contains(near, first) and not _is_installed(first):
-            return near
-        return first if self.has_module(first) else None
+    def resolve_bare_name(self, top_name: str) -> str | None:
+        """Return the dotted name of the module in this folder that `import <top_name>` refers to, or None."""
+        sibling = f"{self.beside}.{top_name}"
+        if self.beside and top_name != "fedsim" and self._contains(sibling, top_name) and not _is_installed(top_name):
+            return sibling
+        return top_name if self.has_module(top_name) else None
 
     def find_file(self, dotted: str) -> str | None:
         """Return the file of a module: `a.b` is a/b.py or a/b/__init__.py; a bare folder has none."""
@@ -226,7 +230,7 @@ class ModuleFolder:
         return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
 
     def read(self, dotted: str) -> Source | None:
-        """Read a module's source and remember it. Return None if there is no such module."""
+        """Read a module's source, and record it to detect later edits. Return None if there is no such module."""
         source = self._read_source(dotted)
         if source is not None and source.path:
             self.loaded[dotted] = source
@@ -248,67 +252,70 @@ class ModuleFolder:
         return [source.path for source in self.loaded.values() if not _is_source_unchanged(source)]
 
     def collect_sources(self, dotted: str) -> dict[str, Source]:
-        """Return the sources of a module, and of all it imports from this folder, also inside functions, by name.
+        """Return the source code of a module and of all modules that it imports from this folder, by name.
 
-        The imports are read from the text: nothing is executed.
+        The imports are found by parsing, also inside functions. Nothing is executed.
         """
-        found: dict[str, Source] = {}
+        sources: dict[str, Source] = {}
         waiting = [*_list_module_and_parents(dotted)]
         while waiting:
             name = waiting.pop()
-            if name not in found and (source := self._read_source(name)) is not None:
-                found[name] = source
+            if name not in sources and (source := self._read_source(name)) is not None:
+                sources[name] = source
                 waiting += [
                     part for used in self._find_local_imports(source, name) for part in _list_module_and_parents(used)
                 ]
-        return dict(sorted(found.items()))
+        return dict(sorted(sources.items()))
 
     def _find_local_imports(self, source: Source, dotted: str) -> list[str]:
         """Return the modules of this folder that a module imports, as dotted names relative to the folder."""
-        found = []
+        modules = []
         for name in find_imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
-            first, dot, rest = name.partition(".")
+            top_name, dot, rest = name.partition(".")
             # A relative name starts with a dot. A pattern such as `net_*` has no complete first part.
-            own = self.resolve_bare_name(first) if first and "*" not in first else first
-            used = "" if own is None else f"{own}{dot}{rest}".lstrip(".")
-            found += self._list_modules(used[:-1]) if used.endswith("*") else [used] if used else []
-        return found
+            local_name = self.resolve_bare_name(top_name) if top_name and "*" not in top_name else top_name
+            used = "" if local_name is None else f"{local_name}{dot}{rest}".lstrip(".")
+            modules += self._list_modules(used[:-1]) if used.endswith("*") else [used] if used else []
+        return modules
 
     def _list_modules(self, start: str) -> list[str]:
         """Return all modules whose names begin with a prefix, including their submodules."""
         package, dot, begins = start.rpartition(".")
         base = os.path.join(self.path, *package.split("."))
-        there = os.listdir(base) if os.path.isdir(base) else []
-        names = {n.removesuffix(".py") for n in there if n.startswith(begins) and n != "__init__.py"}
-        found = [f"{package}{dot}{name}" for name in sorted(names) if name.isidentifier()]
+        entries = os.listdir(base) if os.path.isdir(base) else []
+        names = {n.removesuffix(".py") for n in entries if n.startswith(begins) and n != "__init__.py"}
+        modules = [f"{package}{dot}{name}" for name in sorted(names) if name.isidentifier()]
         return [
-            name for one in found for name in ([one] if self.find_file(one) else []) + self._list_modules(f"{one}.")
+            name
+            for module in modules
+            for name in ([module] if self.find_file(module) else []) + self._list_modules(f"{module}.")
         ]
 
     def is_script(self, dotted: str) -> bool:
-        """Return whether a module, or one it imports, imports a sibling by bare name, which works only in a script."""
-        known = self.collect_sources(dotted)
-        bare = {name.partition(".")[0] for source in known.values() for name in find_imports(source.text, "")}
-        return any(self.resolve_bare_name(first) not in (first, None) for first in bare if first)
+        """Return whether a module or its imports use `import sibling` in a package, which works only in a script."""
+        sources = self.collect_sources(dotted)
+        bare = {name.partition(".")[0] for source in sources.values() for name in find_imports(source.text, "")}
+        return any(self.resolve_bare_name(top_name) not in (top_name, None) for top_name in bare if top_name)
 
 
-def _is_importable_elsewhere(first: str) -> bool:
+def is_importable(top_name: str) -> bool:
+    """Return whether Python's ordinary import can find a top-level module of this name."""
     try:
-        return find_module(first) is not None
+        return find_module(top_name) is not None
     except (ImportError, ValueError):
         return False
 
 
-def _is_installed(first: str) -> bool:
+def _is_installed(top_name: str) -> bool:
     """Return whether a module name belongs to the standard library or to an installed package."""
-    if first in sys.stdlib_module_names:
+    if top_name in sys.stdlib_module_names:
         return True
     try:
-        spec = find_module(first)
+        spec = find_module(top_name)
     except (ImportError, ValueError):
         return False
-    places = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []
-    return any(is_installed(place) for place in places if place)
+    paths = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []
+    return any(is_installed(path) for path in paths if path)
 
 
 def _is_source_unchanged(source: Source) -> bool:
@@ -343,17 +350,17 @@ _current: dict[str, ModuleFolder] = {}
 
 
 def open_folder(path: str, beside: str = "") -> ModuleFolder:
-    """Return the `ModuleFolder` for a path. If one of its imported files has changed, return a new `ModuleFolder`."""
+    """Return the object that imports user modules from a folder, or a new one if an imported file has changed."""
     path = os.path.abspath(path)
-    place = f"{path}:{beside}" if beside else path
-    folder = _current.get(place)
+    key = f"{path}:{beside}" if beside else path
+    folder = _current.get(key)
     if folder is None or folder.has_changed():
         _install_import_hooks()
         # Use a new package name, because objects from the old modules may still exist.
-        number = _generations[place] = _generations.get(place, 0) + 1
-        words = re.sub(r"\W", "_", os.path.basename(path)) or "root"
-        root = f"{words}_{sha256(place.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
-        folder = _current[place] = _finder.roots[root] = ModuleFolder(path, f"{PACKAGE}.{root}", beside)
+        number = _generations[key] = _generations.get(key, 0) + 1
+        stem = re.sub(r"\W", "_", os.path.basename(path)) or "root"
+        root = f"{stem}_{sha256(key.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
+        folder = _current[key] = _finder.roots[root] = ModuleFolder(path, f"{PACKAGE}.{root}", beside)
     return folder
 
 
@@ -370,30 +377,32 @@ def open_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
 
 
 def import_from_folder(folder: ModuleFolder, dotted: str) -> ModuleType:
-    """Import a module of a folder, once. Its exceptions pass through, and unseeded generators are rejected."""
+    """Import a module from a folder of user code. The module may not create unseeded random generators."""
     with rejecting_unseeded_generators():
         return importlib.import_module(folder.get_full_name(dotted))
 
 
 def register_received_sources(sources: Sources) -> None:
-    """Make sources that another process sent importable here; a module that can be found anyway is left alone."""
+    """Make the source code that another process sent importable here, unless the module is already importable."""
     _install_import_hooks()
     tops = {name.partition(".")[0] for name in sources}
-    ours = {top for top in tops if top == PACKAGE or top in _finder.given or not _is_importable_elsewhere(top)}
+    missing = {top for top in tops if top == PACKAGE or top in _finder.received or not is_importable(top)}
     for name, source in sources.items():
-        if name in _finder.given or locate_user_module(name) is not None or name.partition(".")[0] not in ours:
+        if name in _finder.received or locate_user_module(name) is not None or name.partition(".")[0] not in missing:
             continue
-        _finder.given |= {
-            above: Source("", b"", package="") for above in _list_module_and_parents(name)[:-1] if above not in sources
+        _finder.received |= {
+            parent: Source("", b"", package="")
+            for parent in _list_module_and_parents(name)[:-1]
+            if parent not in sources
         }
-        _finder.given[name] = source
+        _finder.received[name] = source
 
 
 def _install_import_hooks() -> None:
     if _finder not in sys.meta_path:
         # First, or Python's own finders would load submodules from `__path__` with the ordinary import order.
         sys.meta_path.insert(0, _finder)
-        sys.path_hooks.append(_Listing)
+        sys.path_hooks.append(_ReceivedPackageFinder)
 
 
 def locate_user_module(module: str) -> tuple[ModuleFolder, str] | None:

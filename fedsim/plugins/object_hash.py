@@ -22,12 +22,12 @@ def hash_object_contents(target: Any) -> str:
     The hash is valid only in this process, because opaque objects such as open files count by their identity. It is
     empty if the object cannot be inspected.
     """
-    found = _HashingWriter()
+    writer = _HashingWriter()
     try:
-        _ComparingPickler(found, protocol=PROTOCOL).dump(target)
+        _ComparingPickler(writer, protocol=PROTOCOL).dump(target)
     except Exception:  # a user's object can raise anything
         return ""
-    return found.sum.hexdigest()
+    return writer.sum.hexdigest()
 
 
 def holds_generator(target: Any) -> bool:
@@ -55,14 +55,16 @@ class _ComparingPickler(pickle.Pickler):
     """Pickles objects only to compare them, so it also accepts classes and functions that cannot be imported."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Return what to write for an object. The state comes last, because it may refer back to the object."""
+        """Return the representation of an object for hashing. Its state comes last, because it may contain cycles."""
         if isinstance(value, ModuleType):
             return str, (value.__name__,)
         if isinstance(value, FunctionType | type):
             if _is_importable(value):
                 return NotImplemented
-            held = dict(_list_function_dependencies(value)) if isinstance(value, FunctionType) else dict(vars(value))
-            return str, (f"{value.__qualname__} {id(value)}",), held
+            contents = (
+                dict(_list_function_dependencies(value)) if isinstance(value, FunctionType) else dict(vars(value))
+            )
+            return str, (f"{value.__qualname__} {id(value)}",), contents
         try:
             return value.__reduce_ex__(PROTOCOL)
         except Exception:  # a lock, a generator, an open file
@@ -70,7 +72,7 @@ class _ComparingPickler(pickle.Pickler):
 
 
 class _GeneratorFinder(_ComparingPickler):
-    """Notes whether a pickled object holds a random generator."""
+    """A pickler that records whether the pickled object contains a random generator."""
 
     found = False
 
@@ -82,12 +84,12 @@ class _GeneratorFinder(_ComparingPickler):
 
 def _is_importable(value: Any) -> bool:
     """Return whether a function or class is found by its name in a module that has a file."""
-    found: Any = sys.modules.get(value.__module__ or "")
-    if found is None or value.__module__ == "__main__" or not getattr(found, "__file__", None):
+    resolved: Any = sys.modules.get(value.__module__ or "")
+    if resolved is None or value.__module__ == "__main__" or not getattr(resolved, "__file__", None):
         return bool(value.__module__ == "builtins")
     for name in value.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return bool(found is value)
+        resolved = getattr(resolved, name, None)
+    return bool(resolved is value)
 
 
 def _list_function_dependencies(function: FunctionType) -> Iterator[tuple[str, Any]]:
@@ -97,8 +99,10 @@ def _list_function_dependencies(function: FunctionType) -> Iterator[tuple[str, A
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not filled yet
             yield f"of {name}", cell.cell_contents
-    known = function.__globals__
-    yield from ((name, known[name]) for name in sorted(_collect_global_names(function.__code__)) if name in known)
+    variables = function.__globals__
+    yield from (
+        (name, variables[name]) for name in sorted(_collect_global_names(function.__code__)) if name in variables
+    )
 
 
 def _collect_global_names(code: CodeType) -> set[str]:

@@ -24,7 +24,7 @@ import numpy as np
 
 from fedsim.plugins.source_files import is_library
 
-LARGEST = 1 << 20
+MAX_HASHED_BYTES = 1 << 20
 """If a value takes more bytes than this, not counting its arrays, only its length and its beginning are hashed."""
 PLAIN = (
     *(bool, int, float, complex, str, bytes, type(None)),
@@ -35,7 +35,7 @@ CODE = (FunctionType, BuiltinFunctionType, MethodType, ModuleType, type)
 
 
 def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
-    """Return a digest of each value by name.
+    """Return a hash of each named value, so that later changes to the state of user code can be detected.
 
     Arrays count by their whole contents. Opaque objects, such as open files, count only by their type. `known` holds
     the ids of objects whose values are ignored, such as a module's parameters.
@@ -48,16 +48,16 @@ def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) ->
 
 
 def find_changed_names(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
-    """Return the names of the values that are new or have changed."""
+    """Compare two sets of hashes by name, and return the names of the values that are new or have changed."""
     return [name for name, value in after.items() if before.get(name) != value]
 
 
 def hash_module_variables(owner: Any) -> dict[str, bytes]:
-    """Return digests of the module variables in the user files that an object or a function depends on."""
+    """Return hashes of the global variables in the user's files that an object or a function depends on."""
     return {
-        f"{name} in {file}": one
-        for file, held in _collect_module_variables(owner)
-        for name, one in fingerprint_state(held).items()
+        f"{name} in {file}": digest
+        for file, variables in _collect_module_variables(owner)
+        for name, digest in fingerprint_state(variables).items()
     }
 
 
@@ -73,28 +73,28 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
         if not name or name in seen or is_library(file := _get_module_file(name)):
             continue
         seen.add(name)
-        held = dict(vars(sys.modules[name]))
-        classes = (one for one in held.values() if isinstance(one, type) and one.__module__ == name)
+        variables = dict(vars(sys.modules[name]))
+        classes = (value for value in variables.values() if isinstance(value, type) and value.__module__ == name)
         # Skip enumerations: they cache combinations of their members on first use.
-        spaces = {f"{one.__name__}.": vars(one) for one in classes if not isinstance(one, EnumType)}
+        spaces = {f"{value.__name__}.": vars(value) for value in classes if not isinstance(value, EnumType)}
         yield (
             os.path.basename(file),
             {
-                f"{space}{key}": one
-                for space, names in ({"": held} | spaces).items()
-                for key, one in names.items()
-                if not key.startswith("__") and (is_data(one) or is_own(one))
+                f"{space}{key}": value
+                for space, names in ({"": variables} | spaces).items()
+                for key, value in names.items()
+                if not key.startswith("__") and (is_data(value) or is_own(value))
             },
         )
         waiting += [
-            one.__name__ if isinstance(one, ModuleType) else one.__module__
-            for one in held.values()
-            if isinstance(one, CODE) and not isinstance(one, MethodType | BuiltinFunctionType)
+            value.__name__ if isinstance(value, ModuleType) else value.__module__
+            for value in variables.values()
+            if isinstance(value, CODE) and not isinstance(value, MethodType | BuiltinFunctionType)
         ]
 
 
 def is_data(value: Any) -> bool:
-    """Return whether a value is a plain value, an array, a tensor, a module or a random generator."""
+    """Return whether a value is a built-in value or container, an array, an `nn.Module` or a random generator."""
     if isinstance(value, (*PLAIN, np.ndarray, np.generic, np.random.Generator, Random)):
         return True
     torch = sys.modules.get("torch")
@@ -118,7 +118,7 @@ def _hash_value(value: Any, known: Collection[int]) -> bytes:
         reader.fast = fast
         try:
             reader.dump(value)
-        except _LargeError:
+        except _TooLargeError:
             sink.digest.update(str(len(value) if hasattr(value, "__len__") else "").encode())
         except Exception:  # a reference cycle
             continue
@@ -126,7 +126,7 @@ def _hash_value(value: Any, known: Collection[int]) -> bytes:
     return b""
 
 
-class _LargeError(Exception):
+class _TooLargeError(Exception):
     """A value is too large to hash completely."""
 
 
@@ -136,8 +136,8 @@ class _HashSink:
 
     def write(self, data: Any) -> None:
         self.size += len(data)
-        if self.size > LARGEST:
-            raise _LargeError
+        if self.size > MAX_HASHED_BYTES:
+            raise _TooLargeError
         self.digest.update(data)
 
 
@@ -146,25 +146,25 @@ class _StatePickler(pickle.Pickler):
 
     def __init__(self, sink: _HashSink, known: Collection[int]) -> None:
         super().__init__(sink, protocol=5)
-        self._known, self._torch = known, cast(Any, sys.modules.get("torch"))
-        self._read: dict[int, tuple[Any, int]] = {}
+        self._ignored_ids, self._torch = known, cast(Any, sys.modules.get("torch"))
+        self._checksums: dict[int, tuple[Any, int]] = {}
 
     def reducer_override(self, value: Any) -> Any:
         """Return what to hash for an object. pickle does not call this for plain values, which keeps them fast."""
         if value is tuple or type(value) in dispatch_table:  # the results below are built with `tuple`
             return NotImplemented
-        if id(value) in self._known:
+        if id(value) in self._ignored_ids:
             return tuple, (("same", id(value)),)
         if isinstance(value, CODE):
             # A function that is redefined in every call counts as the same function.
             code = getattr(value, "__code__", None)
-            place = None if code is None else (code.co_filename, code.co_firstlineno)
-            return tuple, ((getattr(value, "__qualname__", value.__name__), place),)
+            location = None if code is None else (code.co_filename, code.co_firstlineno)
+            return tuple, ((getattr(value, "__qualname__", value.__name__), location),)
         try:
-            found = self._represent_value(value)
+            reduced = self._represent_value(value)
         except Exception:  # a lock, an open file
-            found = type(value).__qualname__
-        return (tuple, ((found,),)) if isinstance(found, str) else found
+            reduced = type(value).__qualname__
+        return (tuple, ((reduced,),)) if isinstance(reduced, str) else reduced
 
     def _represent_value(self, value: Any) -> Any:
         if isinstance(value, np.memmap) and not value.flags.writeable:  # read-only, and possibly huge
@@ -178,22 +178,22 @@ class _StatePickler(pickle.Pickler):
             return tuple, ((_compute_checksum(value.get_state().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
             # Leave out the training mode, which is set before each use, and the many empty hook tables.
-            kept = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}
-            return tuple, ((kept,),)
+            attributes = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}
+            return tuple, ((attributes,),)
         return value.__reduce_ex__(5)
 
     def _compute_checksum(self, value: Any) -> int:
-        if id(value) not in self._read:
-            held = value
+        if id(value) not in self._checksums:
+            array = value
             if not isinstance(value, np.ndarray):
-                held = value.detach().cpu().contiguous().reshape(-1).view(self._torch.uint8).numpy()
-            self._read[id(value)] = value, _compute_checksum(held)  # keep a reference, or its id could be reused
-        return self._read[id(value)][1]
+                array = value.detach().cpu().contiguous().reshape(-1).view(self._torch.uint8).numpy()
+            self._checksums[id(value)] = value, _compute_checksum(array)  # keep a reference, or its id could be reused
+        return self._checksums[id(value)][1]
 
 
 def _compute_checksum(values: np.ndarray[Any, Any]) -> int:
     flat = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
-    if flat.nbytes <= LARGEST:
+    if flat.nbytes <= MAX_HASHED_BYTES:
         return crc32(flat.data)
-    words = flat[: flat.nbytes // 4096 * 4096].view(np.uint64).reshape(-1, 512)
-    return crc32(flat[words.nbytes :].data, crc32(words.sum(axis=1).data))
+    blocks = flat[: flat.nbytes // 4096 * 4096].view(np.uint64).reshape(-1, 512)
+    return crc32(flat[blocks.nbytes :].data, crc32(blocks.sum(axis=1).data))

@@ -29,9 +29,9 @@ from fedsim.plugins.source_files import is_library
 ENTROPY = "randbits"
 """The function through which NumPy's generators get entropy from the operating system."""
 
-_watching: ContextVar[bool] = ContextVar("watching", default=False)
+_is_rejecting: ContextVar[bool] = ContextVar("watching", default=False)
 _replaced: set[tuple[str, Any]] = set()
-_one_at_a_time = RLock()
+_generator_lock = RLock()
 
 
 class UnseededError(RuntimeError):
@@ -40,18 +40,18 @@ class UnseededError(RuntimeError):
 
 @contextmanager
 def rejecting_unseeded_generators() -> Iterator[None]:
-    """Reject unseeded random generators inside this block.
+    """Raise an error if user code creates a random generator without a seed inside this block.
 
     Raises
     ------
-    UnseededError : at the line that uses one.
+    UnseededError : at the user's line that creates the generator.
     """
     _install_entropy_guards()
-    token = _watching.set(True)
+    token = _is_rejecting.set(True)
     try:
         yield
     finally:
-        _watching.reset(token)
+        _is_rejecting.reset(token)
 
 
 @contextmanager
@@ -60,7 +60,7 @@ def borrowed_generators() -> Iterator[None]:
 
     The block holds a lock, because the generators belong to the process and another thread may be evaluating.
     """
-    with _one_at_a_time:
+    with _generator_lock:
         python, legacy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")  # noqa: NPY002
         generator = getattr(torch, "default_generator", None)
         state = None if generator is None else generator.get_state()
@@ -75,7 +75,7 @@ def borrowed_generators() -> Iterator[None]:
 
 @contextmanager
 def seeded_from_key(*key: int) -> Iterator[None]:
-    """Seed the global generators from a key for the duration of a block."""
+    """Seed the global random generators from some integers inside this block, and restore them afterward."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
     with borrowed_generators():
         seed_generators(number)
@@ -83,7 +83,10 @@ def seeded_from_key(*key: int) -> Iterator[None]:
 
 
 def seed_generators(number: int) -> None:
-    """Seed the global generators with a number below 2**63. Call this only inside `borrowed_generators`."""
+    """Seed the global generators of Python, NumPy and PyTorch with a number below 2**63.
+
+    Call this only inside `restoring_global_generators`.
+    """
     random.seed(number)
     np.random.seed(number % 2**32)  # noqa: NPY002 - user code draws from the global generator
     if (generator := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
@@ -99,44 +102,44 @@ def generator_states() -> tuple[Any, ...]:
 
 
 def generators_in_use() -> bool:
-    """Return whether this thread holds the global generators, so that another thread would have to wait for them."""
-    return bool(_one_at_a_time._is_owned())  # type: ignore[attr-defined]
+    """Return whether this thread holds the lock on the global random generators, so that other threads must wait."""
+    return bool(_generator_lock._is_owned())  # type: ignore[attr-defined]
 
 
 def _install_entropy_guards() -> None:
-    """Wrap the entropy functions that are not wrapped yet. PyTorch's are wrapped only once it has been imported."""
+    """Patch the functions that seed generators from the operating system, so that they can reject user code."""
     torch: Any = sys.modules.get("torch")
-    places: list[tuple[Any, str, Callable[[Any], Any]]] = [
+    targets: list[tuple[Any, str, Callable[[Any], Any]]] = [
         (random.Random, "seed", _guard_seed_method),
         (random, "seed", lambda bound: bound.__self__.seed),  # rebind it to the wrapped method
         (np.random.bit_generator, ENTROPY, partial(_guard_entropy_source, what="a numpy generator without a seed")),
     ]
     if hasattr(torch, "seed"):
-        places += [
+        targets += [
             (holder, "seed", partial(_guard_entropy_source, what="torch.seed()")) for holder in (torch, torch.random)
         ]
-    for holder, name, watched in places:
+    for holder, name, wrap in targets:
         if (name, holder) not in _replaced:
             _replaced.add((name, holder))
-            setattr(holder, name, watched(getattr(holder, name)))
+            setattr(holder, name, wrap(getattr(holder, name)))
 
 
 def _guard_seed_method(seed: Any) -> Any:
-    def seeding(self: random.Random, a: Any = None, version: int = 2) -> None:
-        if a is None and _watching.get() and _is_unseeded_user_code(sys._getframe(1)):
+    def guarded_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
+        if a is None and _is_rejecting.get() and _is_unseeded_user_code(sys._getframe(1)):
             raise UnseededError(_format_unseeded_message("Python's random without a seed"))
         seed(self, a, version)
 
-    return seeding
+    return guarded_seed
 
 
-def _guard_entropy_source(ask: Any, what: str) -> Any:
-    def asking(*given: Any) -> Any:
-        if _watching.get() and _is_unseeded_user_code(sys._getframe(1)):
+def _guard_entropy_source(get_entropy: Any, what: str) -> Any:
+    def guarded_source(*args: Any) -> Any:
+        if _is_rejecting.get() and _is_unseeded_user_code(sys._getframe(1)):
             raise UnseededError(_format_unseeded_message(what))
-        return ask(*given)
+        return get_entropy(*args)
 
-    return asking
+    return guarded_source
 
 
 def _is_unseeded_user_code(frame: FrameType) -> bool:

@@ -18,7 +18,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal
 
-from fedsim.compat import find_module
 from fedsim.core.config.inputs import place_of
 from fedsim.plugins.content_hash import hash_example_sample, hash_examples
 from fedsim.plugins.entry_points import entry_points
@@ -28,6 +27,7 @@ from fedsim.plugins.loader import (
     Source,
     find_import_root,
     import_from_folder,
+    is_importable,
     locate_user_module,
     open_folder,
     open_folder_for_file,
@@ -46,18 +46,18 @@ Hashing = Literal["all", "sample", "none"]
 
 
 class PythonObject:
-    """A Python object passed in a scenario in place of a name."""
+    """A wrapper for a Python object, such as a model class, that a scenario contains in place of a name."""
 
     def __init__(self, target: Any) -> None:
         self.target = target
 
     def __str__(self) -> str:
-        whose = self.target if hasattr(self.target, "__qualname__") else type(self.target)
-        return f"the class {whose.__qualname__}" if isinstance(self.target, type) else str(whose.__qualname__)
+        owner = self.target if hasattr(self.target, "__qualname__") else type(self.target)
+        return f"the class {owner.__qualname__}" if isinstance(self.target, type) else str(owner.__qualname__)
 
 
 class ObjectText(str):
-    """The reference string for a Python object. It carries the object until it is written to a file."""
+    """A plugin reference string that also holds the Python object that it names. Only the string is saved in files."""
 
     __slots__ = ("target",)
     target: Any
@@ -65,9 +65,9 @@ class ObjectText(str):
     @classmethod
     def of(cls, text: str, target: Any) -> ObjectText:
         """Create a reference string that carries a Python object."""
-        made = cls(text)
-        made.target = target
-        return made
+        reference = cls(text)
+        reference.target = target
+        return reference
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self.startswith(f"{OBJECT}:"):
@@ -77,7 +77,7 @@ class ObjectText(str):
 
 @dataclass(frozen=True, eq=False)
 class PluginRef:
-    """A resolved plugin reference.
+    """A loaded plugin: the user's class, function or object, with the source files that define it.
 
     Attributes
     ----------
@@ -85,9 +85,9 @@ class PluginRef:
     target : the class, function or object.
     files : the source files that identify it, by names that are the same on every machine (`rule.py:Fading`).
     module, name : how another machine imports it; empty if the object itself must be sent.
-    given : the other keys of its section in the scenario.
-    home : the user folder that it was imported from, if any.
-    content : whether `text` includes a hash of its contents, as for arrays.
+    option_keys : the other keys of its section in the scenario.
+    import_folder : the user's folder that it was imported from, if any.
+    has_content_hash : whether `text` includes a hash of its contents, as for arrays.
     folder : the folder that relative paths in its options start from.
     """
 
@@ -108,7 +108,7 @@ class PluginRef:
 
     @property
     def must_be_sent(self) -> bool:
-        """Whether the plugin cannot be imported by its reference, so that resuming needs the same object again."""
+        """Whether the plugin is an in-memory object without a source file. Resuming then needs that object again."""
         return str(self.text).startswith(f"{OBJECT}:")
 
     @property
@@ -117,7 +117,7 @@ class PluginRef:
         return locate_definition(self.target) or str(self.text)
 
     def copy_target(self) -> Any:
-        """Return a deep copy of the object, so that one run's changes to it do not affect another run."""
+        """Return a deep copy of the plugin object, so that one run's changes to it do not affect another run."""
         try:
             return deepcopy(self.target)
         except Exception as error:
@@ -125,22 +125,22 @@ class PluginRef:
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
     def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
-        """Return a copy with the plugin's options from the scenario. Their relative paths start at `folder`."""
+        """Return a copy that records the plugin's option keys, and the folder that their relative paths start from."""
         return replace(self, given=keys, folder=os.path.abspath(folder))
 
     def collect_sources(self) -> dict[str, Source]:
         """Return the source files that another machine needs to import the plugin, as they were imported here."""
         if self.home is None:
             return {}
-        known = self.home.loaded  # a file may have been edited since, while the run goes on
+        imported = self.home.loaded  # a file may have been edited since, while the run goes on
         inside = self.module.removeprefix(f"{self.home.prefix}.") if self.home.prefix else self.module
         return {
-            self.home.get_full_name(name): known.get(name, source)
+            self.home.get_full_name(name): imported.get(name, source)
             for name, source in self.home.collect_sources(inside).items()
         }
 
     def list_edited_files(self) -> list[str]:
-        """Return the plugin's files that were edited after an ordinary import. Files named by path are reloaded."""
+        """Return the plugin's files that were edited after Python imported them, and that fedsim cannot reload."""
         return [] if locate_user_module(self.module) else find_edited_files([str(file) for file in self.files.values()])
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -165,7 +165,7 @@ def _rebuild_reference(
 
 
 class ValueWithSources:
-    """Wraps a value for another machine with the source of its class. It unpickles as the plain value."""
+    """A wrapper that pickles a value together with the source code of its class. It unpickles as the plain value."""
 
     def __init__(self, value: Any, sources: Mapping[str, Source]) -> None:
         self._value, self._sources = value, sources
@@ -175,14 +175,10 @@ class ValueWithSources:
 
 
 class Sources(dict[str, Source]):
-    """Sources that become importable when they are unpickled, before the objects that need them."""
+    """Source code that becomes importable when it is unpickled on a worker, before the objects that need it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _register_reference, (dict(self),)
-
-
-def _register_reference(sources: Mapping[str, Source]) -> None:
-    register_received_sources(sources)
+        return register_received_sources, (dict(self),)
 
 
 def _unwrap_value(_: None, value: Any) -> Any:
@@ -200,55 +196,57 @@ def attach_sources(value: Any) -> Any:
 
 def locate_definition(target: Any) -> str:
     """Return FILE:LINE of a class or function, or of an object's class; empty when it has no source."""
-    whose = target if inspect.isclass(target) or inspect.isroutine(target) else type(target)
+    owner = target if inspect.isclass(target) or inspect.isroutine(target) else type(target)
     try:
-        return f"{inspect.getsourcefile(whose)}:{inspect.getsourcelines(whose)[1]}"
+        return f"{inspect.getsourcefile(owner)}:{inspect.getsourcelines(owner)[1]}"
     except (OSError, TypeError):
         return ""
 
 
-def is_reference(word: str) -> bool:
-    """Return whether a name has the form of a reference. Other names may be entry points.
+def is_reference(reference: str) -> bool:
+    """Return whether a name has the form of a plugin reference, such as `./file.py:Name` or `package.module:Name`.
 
-    >>> [is_reference(word) for word in ("./rule.py:Fading", "pkg.rules:Fading", "rule.py", "fedavg")]
+    >>> [is_reference(name) for name in ("./rule.py:Fading", "pkg.rules:Fading", "rule.py", "fedavg")]
     [True, True, True, False]
     """
-    return ":" in word or _is_file(word)
+    return ":" in reference or _is_file_path(reference)
 
 
-def _is_file(path: str) -> bool:
+def _is_file_path(path: str) -> bool:
     return path.endswith(".py") or path.startswith(("./", "../", "/", "~"))
 
 
-def resolve_reference(word: str, folder: str, group: str) -> PluginRef:
-    """Resolve a reference. Files are relative to `folder`, and plain names are looked up in the entry point `group`.
+def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
+    """Import the plugin that a reference such as `./file.py:Name` names.
+
+    Files are relative to `folder`, and plain names are looked up in the entry point `group`.
 
     Raises
     ------
     InvalidPluginError : the target does not exist, or its module cannot be imported.
     """
-    if isinstance(word, ObjectText):
-        return resolve_object(word.target, word)
-    if not is_reference(word):
-        return replace(_resolve_in_module(entry_points(group)[word].value, folder), text=word)
-    path, _, name = word.rpartition(":")
+    if isinstance(reference, ObjectText):
+        return resolve_object(reference.target, reference)
+    if not is_reference(reference):
+        return replace(_resolve_in_module(entry_points(group)[reference].value, folder), text=reference)
+    path, _, name = reference.rpartition(":")
     if path == OBJECT:
         raise InvalidPluginError(
             f"{name} was passed as a Python object that has no source file; pass the same object again"
         )
     if not path or not name:
         path, name = (path or name), ""
-    if _is_file(path):
+    if _is_file_path(path):
         file = os.path.normpath(place_of(path, folder))
-        return _resolve_in_file(word, path, file, name)
-    return _resolve_in_module(word, folder)
+        return _resolve_in_file(reference, path, file, name)
+    return _resolve_in_module(reference, folder)
 
 
-def _resolve_in_file(word: str, path: str, file: str, name: str) -> PluginRef:
+def _resolve_in_file(reference: str, path: str, file: str, name: str) -> PluginRef:
     if not os.path.isfile(file):
         what = "is a folder" if os.path.isdir(file) else "does not exist"
-        beside = [n for n in _list_folder(os.path.dirname(file)) if n.endswith(".py")]
-        raise InvalidPluginError(f"{file} {what}{did_you_mean(os.path.basename(file), beside)}")
+        python_files = [n for n in _list_folder(os.path.dirname(file)) if n.endswith(".py")]
+        raise InvalidPluginError(f"{file} {what}{did_you_mean(os.path.basename(file), python_files)}")
     if not file.endswith(".py"):
         raise InvalidPluginError(f"{file} is not a Python file; write file.py:Name")
     if "." in os.path.basename(file).removesuffix(".py"):
@@ -257,40 +255,30 @@ def _resolve_in_file(word: str, path: str, file: str, name: str) -> PluginRef:
         )
     folder, dotted = _import_or_raise(partial(open_folder_for_file, file), file)
     module = _import_or_raise(partial(import_from_folder, folder, dotted), file)
-    target = _resolve_attribute(module, name, file, path)
-    return PluginRef(
-        word, target, _list_source_files(folder, dotted, name), folder.get_full_name(dotted), name, home=folder
-    )
+    return _build_local_ref(reference, _resolve_attribute(module, name, file, path), folder, dotted, name)
 
 
-def _resolve_in_module(word: str, folder: str) -> PluginRef:
-    dotted, _, name = word.partition(":")
+def _build_local_ref(text: str, target: Any, folder: ModuleFolder, dotted: str, name: str) -> PluginRef:
+    files = _list_source_files(folder, dotted, name)
+    return PluginRef(text, target, files, folder.get_full_name(dotted), name, home=folder)
+
+
+def _resolve_in_module(reference: str, folder: str) -> PluginRef:
+    dotted, _, name = reference.partition(":")
     if not all(part.isidentifier() for part in dotted.split(".")):
-        raise InvalidPluginError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
+        raise InvalidPluginError(
+            f"{reference!r} is not a plugin reference; write ./file.py:Name or package.module:Name"
+        )
     top = dotted.partition(".")[0]
-    for beside in (folder, os.getcwd()) if top not in sys.modules and not _is_importable(top) else ():
-        if ModuleFolder(beside).has_module(top):
-            local = open_folder(beside)
-            module = _import_or_raise(partial(import_from_folder, local, dotted), word)
-            return PluginRef(
-                word,
-                _resolve_attribute(module, name, dotted, dotted),
-                _list_source_files(local, dotted, name),
-                local.get_full_name(dotted),
-                name,
-                home=local,
-            )
-    module = _import_or_raise(partial(importlib.import_module, dotted), word)
+    for search_folder in (folder, os.getcwd()) if top not in sys.modules and not is_importable(top) else ():
+        if ModuleFolder(search_folder).has_module(top):
+            local = open_folder(search_folder)
+            module = _import_or_raise(partial(import_from_folder, local, dotted), reference)
+            return _build_local_ref(reference, _resolve_attribute(module, name, dotted, dotted), local, dotted, name)
+    module = _import_or_raise(partial(importlib.import_module, dotted), reference)
     home = _find_import_root(module)
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
-    return PluginRef(word, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, home=home)
-
-
-def _is_importable(top: str) -> bool:
-    try:
-        return find_module(top) is not None
-    except (ImportError, ValueError):
-        return False
+    return PluginRef(reference, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, home=home)
 
 
 def _import_or_raise(importing: Callable[[], Any], what: str) -> Any:
@@ -303,22 +291,22 @@ def _import_or_raise(importing: Callable[[], Any], what: str) -> Any:
 
 
 def _resolve_attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any:
-    own = [
+    defined = [
         n for n, v in vars(module).items() if not n.startswith("_") and getattr(v, "__module__", "") == module.__name__
     ]
     if not name:
-        example = f"; for instance {path}:{own[0]}" if own else ""
+        example = f"; for instance {path}:{defined[0]}" if defined else ""
         raise InvalidPluginError(f"{where}: add the name of a class or function after a colon{example}")
-    found: Any = module
+    target: Any = module
     for part in name.split("."):
-        if not hasattr(found, part):
-            holds = f"; it defines {', '.join(own[:5])}" if own else ""
-            there = [n for n in dir(module) if not n.startswith("_")]  # includes names that a package re-exports
+        if not hasattr(target, part):
+            hint = f"; it defines {', '.join(defined[:5])}" if defined else ""
+            public = [n for n in dir(module) if not n.startswith("_")]  # includes names that a package re-exports
             raise InvalidPluginError(
-                f"{where} has no {name!r}{did_you_mean(name, own) or did_you_mean(name, there) or holds}"
+                f"{where} has no {name!r}{did_you_mean(name, defined) or did_you_mean(name, public) or hint}"
             )
-        found = getattr(found, part)
-    return found
+        target = getattr(target, part)
+    return target
 
 
 def _list_folder(folder: str) -> list[str]:
@@ -329,14 +317,14 @@ def _list_folder(folder: str) -> list[str]:
 
 
 def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str, Path]:
-    """Return the files of a module, and of what it imports from its folder, by their names in the folder."""
-    found = {}
+    """Return the source files of a plugin's module and of its local imports, by their paths within the folder."""
+    files = {}
     for inside, source in folder.collect_sources(dotted).items():
         if not source.path:  # a folder without `__init__.py`
             continue
         role = Path(source.path).relative_to(folder.path).as_posix()
-        found[f"{role}:{name}" if inside == dotted else role] = Path(source.path)
-    return found
+        files[f"{role}:{name}" if inside == dotted else role] = Path(source.path)
+    return files
 
 
 def _find_import_root(module: ModuleType) -> ModuleFolder | None:
@@ -354,13 +342,13 @@ def _find_package_metadata(dotted: str, name: str) -> dict[str, Path]:
     top = dotted.partition(".")[0]
     # The cache key is sys.path, which determines what is installed.
     names = _map_packages_to_distributions(tuple(sys.path)).get(top, ()) if top != "fedsim" else ()
-    found = {}
-    for one in names:
-        files = metadata.distribution(one).files or ()
+    metadata_files = {}
+    for distribution in names:
+        files = metadata.distribution(distribution).files or ()
         about = next((f for f in files if f.name == "METADATA" and ".dist-info" in str(f.parent)), None)
         if about is not None:
-            found[f"{dotted}:{name} of {one}"] = Path(str(about.locate()))
-    return found
+            metadata_files[f"{dotted}:{name} of {distribution}"] = Path(str(about.locate()))
+    return metadata_files
 
 
 @lru_cache(maxsize=4)
@@ -369,28 +357,24 @@ def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]
 
 
 def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
-    """Resolve a Python object: by its source file if it has one, otherwise as the object itself.
+    """Describe a Python object as a plugin: by its source file if it has one, and otherwise as an in-memory object.
 
-    `text` is the object's reference if that is known already. Otherwise `hashing` says how examples are identified.
+    `text` is the object's reference if that is known already. If the object is a dataset, `hashing` says how many of
+    its examples are hashed to identify it.
     """
     name = getattr(target, "__qualname__", type(target).__qualname__)
     module = sys.modules.get(getattr(target, "__module__", None) or "")
-    direct = inspect.isclass(target) or inspect.isfunction(target)
-    if not direct or module is None or "<" in name or not _is_there(module, name, target):
-        said = text or _build_content_reference(target, hashing) or f"{OBJECT}:{name}"
-        return PluginRef(ObjectText.of(said, target), target, name=name, content=said.startswith((HASHED, SAMPLED)))
-    known = locate_user_module(module.__name__)
-    if known is not None:
-        folder, dotted = known
-        said = text or f"{folder.find_file(dotted)}:{name}"
+    is_definition = inspect.isclass(target) or inspect.isfunction(target)
+    if not is_definition or module is None or "<" in name or not _is_defined_in_file(module, name, target):
+        reference = text or _build_content_reference(target, hashing) or f"{OBJECT}:{name}"
         return PluginRef(
-            ObjectText.of(said, target),
-            target,
-            _list_source_files(folder, dotted, name),
-            module.__name__,
-            name,
-            home=folder,
+            ObjectText.of(reference, target), target, name=name, content=reference.startswith((HASHED, SAMPLED))
         )
+    location = locate_user_module(module.__name__)
+    if location is not None:
+        folder, dotted = location
+        reference = text or f"{folder.find_file(dotted)}:{name}"
+        return _build_local_ref(ObjectText.of(reference, target), target, folder, dotted, name)
     home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
@@ -398,24 +382,24 @@ def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all
         files = _list_source_files(ModuleFolder(where), dotted, name)
         return PluginRef(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
-    said = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
+    reference = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
-    return PluginRef(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
+    return PluginRef(ObjectText.of(text or reference, target), target, files, dotted, name, home=home)
 
 
 def _build_content_reference(target: Any, hashing: Hashing) -> str:
-    """Return a reference that contains the hash of a dataset's examples, or an empty string for any other object."""
+    """Return a name for an in-memory dataset that contains the hash of its examples; empty for other objects."""
     if hashing == "none":
         return ""
     prefix, digest = (SAMPLED, hash_example_sample(target)) if hashing == "sample" else (HASHED, hash_examples(target))
     return digest and prefix + digest
 
 
-def _is_there(module: ModuleType, name: str, target: Any) -> bool:
+def _is_defined_in_file(module: ModuleType, name: str, target: Any) -> bool:
     file = getattr(module, "__file__", None)
     if not file or not file.endswith(".py") or not os.path.isfile(file):
         return False
-    found: Any = module
+    resolved: Any = module
     for part in name.split("."):
-        found = getattr(found, part, None)
-    return found is target
+        resolved = getattr(resolved, part, None)
+    return resolved is target

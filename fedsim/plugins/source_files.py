@@ -19,18 +19,18 @@ def is_installed(file: str) -> bool:
 @lru_cache(maxsize=4096)
 def is_library(file: str) -> bool:
     """Return whether a file belongs to Python, an installed package or fedsim, and so is not user code."""
-    whole = os.path.abspath(file)
+    path = os.path.abspath(file)
     return (
         file.startswith("<")
         or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
-        or whole.startswith(OURS + os.sep)
-        or is_installed(whole)
+        or path.startswith(OURS + os.sep)
+        or is_installed(path)
         or _is_editable_source(file)
     )
 
 
 def _is_editable_source(file: str) -> bool:
     """Return whether a file is in `strategies/` or `clients/` of a fedsim checkout."""
-    there = os.path.realpath(file)
-    ours = (os.path.realpath(os.path.join(OURS, name)) for name in ("strategies", "clients"))
-    return there.startswith(tuple(f"{folder}{os.sep}" for folder in ours))
+    real_path = os.path.realpath(file)
+    folders = (os.path.realpath(os.path.join(OURS, name)) for name in ("strategies", "clients"))
+    return real_path.startswith(tuple(f"{folder}{os.sep}" for folder in folders))

@@ -16,34 +16,34 @@ from types import CodeType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-_seen: WeakKeyDictionary[ModuleType, tuple[Any, bytes]] = WeakKeyDictionary()
+_first_sources: WeakKeyDictionary[ModuleType, tuple[Any, bytes]] = WeakKeyDictionary()
 """Each module's source when it was first checked, with its spec, which is replaced on a reload."""
 
 
 def find_edited_files(files: Collection[str]) -> list[str]:
-    """Return those of the given files that were edited after this process imported them."""
+    """Return the files among `files` that were edited after this process imported them."""
     modules = [m for m in list(sys.modules.values()) if isinstance(m, ModuleType)]
-    found = (
+    edited = (
         str(vars(module).get("__file__"))
         for module in modules
-        if vars(module).get("__file__") in files and _is_old(module)
+        if vars(module).get("__file__") in files and _was_edited(module)
     )
-    return sorted({*found})
+    return sorted({*edited})
 
 
-def _is_old(module: ModuleType) -> bool:
+def _was_edited(module: ModuleType) -> bool:
     try:
         with open(str(module.__file__), "rb") as stream:
             text, written = stream.read(), int(os.fstat(stream.fileno()).st_mtime)
     except OSError:
         return False  # deleted, or on another machine, where it was hashed
-    spec, before = _seen.get(module, (None, None))
+    spec, before = _first_sources.get(module, (None, None))
     if before is not None and spec is module.__spec__:
         return text != before and _compile_source(text) != _compile_source(before)
-    kept = _read_cached_code(module, written, len(text))
-    if kept is not None and kept != _compile_source(text):
+    cached = _read_cached_code(module, written, len(text))
+    if cached is not None and cached != _compile_source(text):
         return True
-    _seen[module] = module.__spec__, text
+    _first_sources[module] = module.__spec__, text
     return False
 
 
@@ -76,5 +76,7 @@ def _read_cached_code(module: ModuleType, written: int, size: int) -> CodeType |
 
 def _strip_line_numbers(code: CodeType) -> CodeType:
     """Return the code without line numbers, so that editing a comment does not count as a change."""
-    inside = tuple(_strip_line_numbers(one) if isinstance(one, CodeType) else one for one in code.co_consts)
-    return code.replace(co_firstlineno=1, co_linetable=b"", co_filename="", co_consts=inside)
+    constants = tuple(
+        _strip_line_numbers(constant) if isinstance(constant, CodeType) else constant for constant in code.co_consts
+    )
+    return code.replace(co_firstlineno=1, co_linetable=b"", co_filename="", co_consts=constants)

@@ -14,7 +14,7 @@ from fedsim.core.schedule import AnySchedule, Schedule
 
 @cache
 def catalogue() -> dict[str, type[Schedule]]:
-    """Return the schedules by name.
+    """Return the classes of the learning rate schedules, by their names in `schedule: {kind: ...}`.
 
     >>> sorted(catalogue())
     ['constant', 'cosine', 'inverse_sqrt', 'linear', 'power', 'step']

@@ -1,4 +1,4 @@
-"""The schedule `constant`."""
+"""A learning rate schedule that keeps the rate constant."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ class Constant(Schedule):
     kind: Literal["constant"] = "constant"
 
     def rate(self, first: float, count: int) -> float:
-        """Return the initial learning rate `first`, whatever the round."""
+        """Return the initial learning rate in every round."""
         return first

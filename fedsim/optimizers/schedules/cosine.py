@@ -1,4 +1,4 @@
-"""The schedule `cosine`."""
+"""A learning rate schedule with cosine decay."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class Cosine(Schedule):
-    """Cosine decay: min + (lr - min) (1 + cos(pi t)) / 2 in round r, with t = (r - 1) / rounds, and then min.
+    """Decay the learning rate to `min` along half a cosine wave, over `rounds` rounds.
+
+    The rate in round r is min + (lr - min) (1 + cos(pi (r - 1) / rounds)) / 2.
 
     Loshchilov and Hutter, "SGDR: stochastic gradient descent with warm restarts", ICLR 2017, eq. 5, without restarts.
     It equals PyTorch's CosineAnnealingLR with T_max = rounds and eta_min = min, but stays constant after T_max.
@@ -29,7 +31,7 @@ class Cosine(Schedule):
     """The final learning rate, as an absolute value."""
 
     def rate(self, first: float, count: int) -> float:
-        """Return min + (first - min) (1 + cos(pi t)) / 2 with t = (count - 1) / rounds, at most 1."""
+        """Return the cosine-decayed learning rate of round `count`, or `min` once the decay has ended."""
         if count > self.rounds:  # the cosine would rise again
             return self.min
         return self.min + (first - self.min) * (1 + cos(pi * (count - 1) / self.rounds)) / 2

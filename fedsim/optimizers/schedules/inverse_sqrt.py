@@ -1,4 +1,4 @@
-"""The schedule `inverse_sqrt`."""
+"""A learning rate schedule that decays with the inverse square root of the round."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ class InverseSqrt(Schedule):
     """Added to the round number; a larger offset slows the decay."""
 
     def rate(self, first: float, count: int) -> float:
-        """Return first * sqrt((1 + offset) / (count + offset))."""
+        """Return the initial learning rate times sqrt((1 + offset) / (count + offset)) for round `count`."""
         return first * sqrt((1 + self.offset) / (count + self.offset))

@@ -1,4 +1,4 @@
-"""The schedule `linear`."""
+"""A learning rate schedule with linear decay."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class Linear(Schedule):
-    """Linear decay: lr + (min - lr) (r - 1) / rounds in round r, and then min.
+    """Decay the learning rate linearly to `min` over `rounds` rounds.
 
-    It equals PyTorch's LinearLR with start_factor = 1, end_factor = min / lr and total_iters = rounds.
+    The rate in round r is lr + (min - lr) (r - 1) / rounds, and then stays at `min`. It equals PyTorch's LinearLR with
+    start_factor = 1, end_factor = min / lr and total_iters = rounds.
 
     >>> [Linear(rounds=2, min=0.25).rate(0.75, count) for count in (1, 2, 3, 4)]
     [0.75, 0.5, 0.25, 0.25]
@@ -27,7 +28,7 @@ class Linear(Schedule):
     """The final learning rate, as an absolute value."""
 
     def rate(self, first: float, count: int) -> float:
-        """Return first + (min - first) (count - 1) / rounds, and min after `rounds`."""
+        """Return the linearly decayed learning rate of round `count`, or `min` once the decay has ended."""
         if count > self.rounds:  # the line would continue past `min`
             return self.min
         return first + (self.min - first) * ((count - 1) / self.rounds)

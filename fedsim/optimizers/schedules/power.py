@@ -1,4 +1,4 @@
-"""The schedule `power`."""
+"""A learning rate schedule that decays as a power of the round number."""
 
 from __future__ import annotations
 
@@ -23,5 +23,5 @@ class Power(Schedule):
     """The decay exponent; 0 keeps the rate constant."""
 
     def rate(self, first: float, count: int) -> float:
-        """Return first * count**(-exponent)."""
+        """Return the initial learning rate times count**(-exponent) for round `count`."""
         return float(first * count**-self.exponent)

@@ -1,4 +1,4 @@
-"""The schedule `step`."""
+"""A learning rate schedule that multiplies the rate by a factor at fixed intervals."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ class Step(Schedule):
     """The factor by which the rate is multiplied at each change."""
 
     def rate(self, first: float, count: int) -> float:
-        """Return first * factor**floor((count - 1) / every)."""
+        """Return the learning rate of round `count`, which is multiplied by `factor` after every `every` rounds."""
         return first * self.factor ** ((count - 1) // self.every)

@@ -1,7 +1,7 @@
 """Server optimizers, which transform the rule's update before it is added to the parameters.
 
-A module in this package that defines a `Transform` with a `kind` field is discovered automatically, and can be selected
-in `strategy.server_optimizer`. With x the parameters, v the update and T the transform, the server's step is
+An `UpdateTransform` in this package with a `kind` field is discovered automatically, and can be selected in
+`strategy.server_optimizer`. With x the parameters, v the aggregated update and T the transform, the server's step is
 
     x <- x + rate (T(v) - server_weight_decay x),      rate = server_lr, adjusted for the round by server_schedule
 """
@@ -19,7 +19,11 @@ from fedsim.optimizers.server.momentum import Momentum
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the server optimizers by their name in `server_optimizer: {kind: ...}`."""
+    """Return the classes of the server optimizers, by their names in `server_optimizer: {kind: ...}`.
+
+    >>> catalogue()["adam"] is Adam
+    True
+    """
     return discover(__name__, __path__, "kind")
 
 

@@ -6,8 +6,8 @@ Zhuang et al., "AdaBelief optimizer: adapting stepsizes by the belief in observe
     m <- beta1 m + (1 - beta1) v,   s <- beta2 s + (1 - beta2) (v - m)^2 + eps
     T(v) = [m / (1 - beta1^k)] / (sqrt(s / (1 - beta2^k)) + eps)
 
-State: k, and m and s, float64, (d,) each. A round without an update changes none of them. Departures from the paper:
-none.
+The server keeps k, and m and s as model-sized float64 vectors. A round without an update changes none of them. There
+are no departures from the paper.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class AdaBelief(Transform):
     """Added to the second moment in every round, and to its square root."""
 
     def init(self, params: Parameters) -> CountedMoments:
-        """Start with zero moments."""
+        """Return AdaBelief's initial state: both moment estimates are zero."""
         return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
     def apply(self, state: CountedMoments, update: Vector, server: Server) -> tuple[CountedMoments, Vector]:

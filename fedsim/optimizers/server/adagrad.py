@@ -5,8 +5,9 @@ update v is the paper's Delta_t:
 
     m <- beta1 m + (1 - beta1) v,   u <- u + v^2,      T(v) = m / (sqrt(u) + tau)
 
-State: m and u, float64, (d,) each. A round without an update changes neither. Departures from the paper: u starts at
-`initial`, 0 by default, while the paper requires at least tau^2.
+The server keeps m and u as model-sized float64 vectors. A round without an update changes neither.
+
+Departure from the paper: u starts at `initial`, which is 0 by default, while the paper requires at least tau^2.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform,
 
 @dataclass(frozen=True, kw_only=True)
 class Adagrad(Transform):
-    """FedAdagrad: m <- b1 m + (1-b1) v, u <- u + v^2, update m / (sqrt(u) + tau).
+    """FedAdagrad: divide the update by the square root of the sum of all squared updates (Reddi et al. 2021).
 
     >>> transform, server = Adagrad(tau=1.0), Server(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([3.0]), server)
@@ -39,11 +40,11 @@ class Adagrad(Transform):
     """The initial value of every entry of the sum of squares."""
 
     def init(self, params: Parameters) -> Moments:
-        """Start with m = 0 and u = `initial`."""
+        """Return FedAdagrad's initial state: zero momentum, and the sum of squared updates at `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
-        """Update m and u, and divide m by the square root of u."""
+        """Update the momentum and the sum of squared updates, and divide the momentum by the root of that sum."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = state.second + update**2  # u
         return Moments(first, second), first / (np.sqrt(second) + self.tau)

@@ -5,8 +5,9 @@ is the paper's Delta_t:
 
     m <- beta1 m + (1 - beta1) v,   u <- beta2 u + (1 - beta2) v^2,      T(v) = m / (sqrt(u) + tau)
 
-State: m and u, float64, (d,) each. A round without an update changes neither. Departures from the paper: u starts at
-`initial`, 0 by default, while the paper requires at least tau^2.
+The server keeps m and u as model-sized float64 vectors. A round without an update changes neither.
+
+Departure from the paper: u starts at `initial`, which is 0 by default, while the paper requires at least tau^2.
 
 As in the paper's algorithm, there is no bias correction. Flower's FedAdam (version 1.41) multiplies the learning rate
 in round t by sqrt(1 - beta2^(t+1)) / (1 - beta1^(t+1)), so its results differ. To run it, use `{name: stock, flower:
@@ -27,7 +28,7 @@ from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform,
 
 @dataclass(frozen=True, kw_only=True)
 class Adam(Transform):
-    """FedAdam: m <- b1 m + (1-b1) v, u <- b2 u + (1-b2) v^2, update m / (sqrt(u) + tau); no bias correction.
+    """FedAdam: apply Adam without bias correction to the aggregated update (Reddi et al. 2021).
 
     >>> transform, server = Adam(beta1=0.0, beta2=0.0, tau=1.0), Server(1, np.zeros(1, np.float32))
     >>> transform.apply(transform.init(server.params), np.array([3.0]), server)[1].tolist()
@@ -45,12 +46,12 @@ class Adam(Transform):
     """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters | int) -> Moments:
-        """Start with m = 0 and u = `initial`. `params` may also be the number of parameters."""
+        """Return a first moment of zero and a second moment of `initial`. `params` may also be the model's size."""
         size = len(params) if isinstance(params, np.ndarray) else params
         return Moments(np.zeros(size), np.full(size, self.initial))
 
     def apply(self, state: Moments, update: Vector, server: Server | None = None) -> tuple[Moments, Vector]:
-        """Update both moments, and divide the first by the square root of the second."""
+        """Update Adam's two moment estimates, and return the first divided by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.second + (1 - self.beta2) * update**2  # u
         return Moments(first, second), first / (np.sqrt(second) + self.tau)

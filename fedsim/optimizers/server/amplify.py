@@ -9,9 +9,11 @@ the start of the period:
 So T(v) = v + (factor - 1)(x + rate v - x_0) / rate in the last round of a period, and T(v) = v otherwise. factor = 1
 has no effect.
 
-State: x_0, float32, (d,). A round without an update still counts toward the period. If it ends the period, the earlier
-updates are still amplified. Departures from the paper: v is multiplied by the server's learning rate, which the paper
-does not have. At a rate of 0 the model does not change.
+The server keeps x_0 as a float32 vector. A round without an update still counts toward the period. If it ends the
+period, the earlier updates are still amplified.
+
+Departure from the paper: v is multiplied by the server's learning rate, which the paper does not have. At a rate of 0
+the model does not change.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from fedsim.core.server_optimizer import Parameters, Server, Transform, Vector
 
 @dataclass(frozen=True)
 class Period:
-    """The parameters (d,) at the start of the period."""
+    """The model's parameters at the start of the current amplification period."""
 
     origin: Parameters
 
@@ -49,20 +51,20 @@ class Amplify(Transform):
     """The amplification factor; 1 has no effect."""
 
     def init(self, params: Parameters) -> Period:
-        """Begin the first period."""
+        """Record the initial parameters as the start of the first amplification period."""
         return Period(params)
 
     def _begin_period(self, state: Period, server: Server) -> Period:
         return Period(server.params) if (server.round - 1) % self.period == 0 else state
 
     def apply(self, state: Period, update: Vector, server: Server) -> tuple[Period, Vector]:
-        """Return the update, amplified if this round ends a period."""
+        """Return the update unchanged, or add the amplified change of the whole period if this round ends one."""
         state = self._begin_period(state, server)
         if server.round % self.period or server.rate == 0:  # also avoids dividing by a rate of 0
             return state, update
-        before = server.params.astype(np.float64) - state.origin
+        change = server.params.astype(np.float64) - state.origin
         # The server multiplies by the rate again, which gives x_0 + factor (x + rate v - x_0).
-        return state, self.factor * update + (self.factor - 1) * before / server.rate
+        return state, self.factor * update + (self.factor - 1) * change / server.rate
 
     def rest(self, state: Period, server: Server) -> tuple[Period, Vector | None]:
         """Handle a round without an update: amplify if it ends a period in which the model changed."""

@@ -5,11 +5,11 @@ descent", ICLR 2024, arXiv 2310.03156. With v_t the rule's update in round t, be
 
     a <- clip(a + <v_t, v_{t-1}>, 1/B, B),      T(v_t) = a v_t
 
-a starts at 1, and the first update does not change it. The inner product is not normalized, so small updates barely
-change a. bound = 1 has no effect. The correction `fedhyper` implements the paper's client-side schedulers.
+The factor a starts at 1, and the first update does not change it. The inner product is not normalized, so small updates
+barely change a. bound = 1 has no effect. The correction `fedhyper` implements the paper's client-side schedulers.
 
-State: a, and v_{t-1}, float64, (d,). A round without an update changes neither, so the next inner product uses the most
-recent update.
+The server keeps the factor a, and the previous update as a float64 vector. A round without an update changes neither,
+so the next inner product uses the most recent update.
 
 Departures from the paper: the result is also multiplied by `server_lr`. The authors' code (ATP-1010/FedHyper, d6a57c5)
 clips a to [0.2, 5], which is `bound: 5`.
@@ -28,7 +28,7 @@ from fedsim.core.server_optimizer import Parameters, Server, Transform, Vector
 
 @dataclass(frozen=True)
 class HyperState:
-    """The factor a and the previous update (d,). The update starts as zeros, so a stays 1 in the first round."""
+    """FedHyper-G's factor on the server learning rate, and the previous aggregated update (at first zeros)."""
 
     rate: float
     last: Vector
@@ -49,11 +49,11 @@ class FedHyper(Transform):
     """The learning rate factor stays between 1/bound and bound; 1 has no effect."""
 
     def init(self, params: Parameters) -> HyperState:
-        """Start with a factor of 1."""
+        """Return the initial state, with a learning rate factor of 1 and no previous update."""
         return HyperState(1.0, np.zeros(len(params)))
 
     def apply(self, state: HyperState, update: Vector, server: Server) -> tuple[HyperState, Vector]:
-        """Add the inner product with the previous update to the factor, then scale the update."""
+        """Add the inner product of this update and the previous one to the learning rate factor, and apply it."""
         agreement = np.sum(update * state.last)  # the rounding of @ depends on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
         return HyperState(rate, update), rate * update

@@ -8,8 +8,10 @@ counts the updates. The last line applies to each tensor separately:
     r = [m / (1 - beta1^k)] / (sqrt(u / (1 - beta2^k)) + eps) - weight_decay x
     T(v) = (||x|| / ||r||) r,      or r if ||x|| or ||r|| is 0
 
-State: k, and m and u, float64, (d,) each. A round without an update changes none of them. Departures from the paper:
-the paper does not cover a tensor of zeros, such as an initial bias. Like other implementations, fedsim uses the step r.
+The server keeps k, and m and u as model-sized float64 vectors. A round without an update changes none of them.
+
+The paper does not cover a tensor of zeros, such as an initial bias. Like other implementations, fedsim then uses the
+step r.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class Lamb(Transform):
     """The weight decay coefficient, applied to the direction before it is scaled."""
 
     def init(self, params: Parameters) -> CountedMoments:
-        """Start with zero moments."""
+        """Return LAMB's initial state: both moment estimates are zero."""
         return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
     def apply(self, state: CountedMoments, update: Vector, server: Server) -> tuple[CountedMoments, Vector]:
@@ -57,7 +59,7 @@ class Lamb(Transform):
         step = mean / (np.sqrt(square) + self.eps) - self.weight_decay * x  # r
         bounds = (0, len(x)) if server.layout is None else server.layout.offsets
         for start, end in pairwise(bounds):
-            long, length = (np.sqrt(np.sum(vector[start:end] ** 2)) for vector in (x, step))
-            if long > 0 and length > 0:
-                step[start:end] *= long / length
+            weight_norm, step_norm = (np.sqrt(np.sum(vector[start:end] ** 2)) for vector in (x, step))
+            if weight_norm > 0 and step_norm > 0:
+                step[start:end] *= weight_norm / step_norm
         return CountedMoments(Moments(first, second), count), step

@@ -5,7 +5,8 @@ arXiv 1909.06335. With v the rule's update:
 
     m <- momentum m + v,      T(v) = m
 
-State: m, float64, (d,). A round without an update changes neither m nor the model.
+The server keeps the momentum m as a model-sized float64 vector. A round without an update changes neither m nor the
+model.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform,
 
 @dataclass(frozen=True, kw_only=True)
 class Momentum(Transform):
-    """Heavy-ball momentum: m <- momentum * m + v, update m (FedAvgM).
+    """FedAvgM: apply heavy-ball momentum to the aggregated update (Hsu et al. 2019).
 
     >>> transform, server = Momentum(momentum=0.5), Server(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([4.0]), server)
@@ -34,11 +35,11 @@ class Momentum(Transform):
     """The momentum coefficient."""
 
     def init(self, params: Parameters | int) -> Moments:
-        """Start with m = 0. `params` may also be the number of parameters."""
+        """Return a momentum buffer of zeros. `params` may also be the number of parameters."""
         size = len(params) if isinstance(params, np.ndarray) else params
         return Moments(np.zeros(size), np.zeros(0))
 
     def apply(self, state: Moments, update: Vector, server: Server | None = None) -> tuple[Moments, Vector]:
-        """Add the update to the decayed m, and return m."""
+        """Decay the momentum buffer, add the update to it, and return the buffer as the new update."""
         first = self.momentum * state.first + update
         return Moments(first, state.second), first

@@ -1,4 +1,4 @@
-"""Load a custom server optimizer: a user's frozen dataclass derived from `Transform`."""
+"""Load a custom server optimizer: a user's frozen dataclass derived from `UpdateTransform`."""
 
 from __future__ import annotations
 
@@ -12,24 +12,26 @@ from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-CALLED = ("init", "rest")
+WRAPPED_METHODS = ("init", "rest")
 """The methods besides `apply` that the server calls. An error in one is reported with the user's file and line."""
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's server optimizer class and return its config class for `server_optimizer:`."""
-    cls = check_subclass(extension_point, plugin_ref, Transform, "a server optimizer has init and apply")
+    cls = check_subclass(extension_point, plugin_ref, Transform, "a server optimizer must define init and apply")
     apply = wrap_user_method(cls.apply, str(plugin_ref.text))
 
     @wraps(cls.apply)
-    def applying(self: Transform, state: Any, update: Vector, server: Server) -> Any:
-        found = apply(self, state, update, server)
-        if not isinstance(found, tuple) or len(found) != 2 or np.shape(found[1]) != np.shape(update):
+    def checked_apply(self: Transform, state: Any, update: Vector, server: Server) -> Any:
+        result = apply(self, state, update, server)
+        if not isinstance(result, tuple) or len(result) != 2 or np.shape(result[1]) != np.shape(update):
             text = f"apply must return (state, update), where the update has shape {np.shape(update)}"
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
-        return found
+        return result
 
-    return build_plugin_config(extension_point, plugin_ref, "kind", cls, methods={"apply": applying}, guard=CALLED)
+    return build_plugin_config(
+        extension_point, plugin_ref, "kind", cls, methods={"apply": checked_apply}, guard=WRAPPED_METHODS
+    )
 
 
 EXTENSION_POINT = ExtensionPoint(

@@ -5,8 +5,9 @@ al., "Adaptive methods for nonconvex optimization", NeurIPS 2018. The rule's upd
 
     m <- beta1 m + (1 - beta1) v,   u <- u - (1 - beta2) v^2 sign(u - v^2),      T(v) = m / (sqrt(u) + tau)
 
-State: m and u, float64, (d,) each. A round without an update changes neither. Departures from the paper: u starts at
-`initial`, 0 by default, while the paper requires at least tau^2.
+The server keeps m and u as model-sized float64 vectors. A round without an update changes neither.
+
+Departure from the paper: u starts at `initial`, which is 0 by default, while the paper requires at least tau^2.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform,
 
 @dataclass(frozen=True, kw_only=True)
 class Yogi(Transform):
-    """FedYogi: m <- b1 m + (1-b1) v, u <- u - (1-b2) v^2 sign(u - v^2), update m / (sqrt(u) + tau).
+    """FedYogi: like FedAdam, but with an additive update of the second moment (Reddi et al. 2021).
 
     >>> transform, server = Yogi(beta1=0.0, beta2=0.0, tau=1.0), Server(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([3.0]), server)
@@ -41,11 +42,11 @@ class Yogi(Transform):
     """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters) -> Moments:
-        """Start with m = 0 and u = `initial`."""
+        """Return FedYogi's initial state: a first moment of zero, and a second moment of `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
-        """Update both moments, and divide the first by the square root of the second."""
+        """Update Yogi's two moment estimates, and return the first divided by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         square = update**2
         second = state.second - (1 - self.beta2) * square * np.sign(state.second - square)  # u
