@@ -20,7 +20,7 @@ if __name__ == "strategies":  # Imported from a checkout by its name in release 
 @cache
 def catalogue() -> dict[str, type[Any]]:
     """Return the built-in strategies by their name in `strategy: {name: ...}`."""
-    found = discover(__name__, __path__, "name")
+    classes = discover(__name__, __path__, "name")
     for package in (shorthands, clusters):
-        found |= discover(package.__name__, package.__path__, "name")
-    return dict(sorted(found.items()))
+        classes |= discover(package.__name__, package.__path__, "name")
+    return dict(sorted(classes.items()))

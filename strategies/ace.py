@@ -1,6 +1,7 @@
 """ACE: at every arrival, step by the mean of all clients' latest updates.
 
-ACE stands for all-client engagement. With h_i a client's latest update (at first 0):
+ACE stands for all-client engagement. Let h_i be client i's latest update, at first 0, and S the buffer of arriving
+updates delta_i. The server's update v is:
 
     h_i <- delta_i on the buffer S,   then   v = H = (1/N) sum_i h_i
 
@@ -8,11 +9,11 @@ Every client has the same weight in every step, so the clients' speeds cause no 
 asynchronous server. The server steps once per arrival, so an update is applied about N times before it is replaced;
 `server_lr` must be small enough for that.
 
-State: H, float64, O(d), and which clients have delivered, O(N). The hosts store the h_i (N x d). Empty buffer:
-`on_empty: apply` moves the model by H.
+The server keeps H in float64, and records which clients have delivered an update. The workers store one h_i per client.
+If the buffer is empty, `on_empty: apply` moves the model by H.
 
-The method has a buffer of 1, and a larger one gives AsyncFlower's buffered ACE. `init: wait` keeps the model fixed
-until every client has delivered once. With `weights: examples`, H = sum_i a_i h_i.
+The original method has a buffer of 1. A larger buffer gives the buffered ACE of the AsyncFlower library. `init: wait`
+keeps the model fixed until every client has delivered once. With `weights: examples`, H = sum_i a_i h_i.
 """
 
 from __future__ import annotations

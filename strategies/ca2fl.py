@@ -9,10 +9,10 @@ A client that is in the buffer twice is treated in the order of its arrivals, an
 fixed point is the optimum of the mean objective, whatever the clients' speeds.
 
 `mean_over: all` takes H over all N clients, and equals FedVARP without delay. `mean_over: seen` divides by the number
-of clients that have delivered before this step, as AsyncFlower does.
+of clients that have delivered before this step, as the AsyncFlower library does.
 
-State: H, float64, O(d), and with `seen` which clients have delivered, O(N). The hosts store the h_i (N x d). Empty
-buffer: the model moves by H.
+The server keeps H in float64. With `seen`, it also records which clients have delivered. The workers store one h_i per
+client. If the buffer is empty, the model moves by H.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from fedsim.strategies.inverse import check_uniform_weights
 
 @dataclass(frozen=True)
 class CacheState:
-    """The mean (d,) of all N cached updates, and which clients have delivered (N,) if that is needed."""
+    """CA2FL's server state: the mean of all clients' cached updates, and which clients have delivered, if needed."""
 
     mean: Vector
     seen: npt.NDArray[np.bool_] | None
@@ -38,7 +38,7 @@ class CacheState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CA2FL(Rule):
+class CA2FL(Rule[CacheState]):
     """CA2FL: correct a buffer of asynchronous updates with every client's cached update (Wang et al. 2024).
 
     >>> rule = CA2FL()
@@ -62,17 +62,17 @@ class CA2FL(Rule):
         yield from check_uniform_weights(self.weights, "ca2fl")
 
     def start(self, params: Parameters, population: Population) -> CacheState:
-        """Start with the mean H of the cached updates at zero."""
+        """Return CA2FL's initial state, in which the mean of the cached updates is zero."""
         seen = np.zeros(population.num_clients, bool) if self.mean_over == "seen" else None
         return CacheState(np.zeros(len(params)), seen, population)
 
     def ask(self, state: CacheState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the sum of fresh minus cached updates twice: exact for the step, and rounded for the mean."""
+        """Request the sum of new minus cached updates twice: exact for the step, and as stored for the running mean."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: CacheState, cohort: Cohort, sums: Sums) -> tuple[CacheState, Vector | None]:
-        """Compute the update H + mean(delta_i - h_i) over the buffer, then update the mean H of the cached updates."""
+        """Return the mean of all cached updates plus the buffer's mean of new minus cached updates."""
         count, cached, seen = state.population.num_clients, state.mean, state.seen
         if seen is not None:
             cached = cached * (count / max(1, int(seen.sum())))
@@ -84,5 +84,5 @@ class CA2FL(Rule):
         return after, sums["update"] / len(cohort) + cached
 
     def memory_mean(self, state: CacheState) -> Vector:
-        """Return the mean of all N cached updates."""
+        """Return the mean of the cached updates of all clients."""
         return state.mean

@@ -1,16 +1,17 @@
 """FedAsync: mix each arriving client model into the global model.
 
 Xie, Koyejo and Gupta, "Asynchronous federated optimization", OPT 2020, arXiv 1903.03934. A client that started from
-version s has the model x_s + delta. With alpha = `mixing`, w = `staleness` and m = alpha w(tau):
+version s has the model x_s + delta. Its staleness tau is the number of server steps since version s. With alpha =
+`mixing`, w = `staleness` and m = alpha w(tau), the global model x becomes:
 
     x <- (1 - m) x + m (x_s + delta),   that is,   v = m (delta + x_s - x)
 
 The rule mixes models, so it is not FedBuff with a buffer of 1: the term x_s - x pulls the model back to version s.
 
-State: none. Empty buffer: the model does not change.
+The server keeps no state. If the buffer is empty, the model does not change.
 
-Departures from the paper: it has a buffer of 1. With a larger buffer, v is the mean of the arrivals' terms, weighted by
-the a_i. Its clients add a proximal term, which `client.proximal_mu` supplies.
+Departures from the paper: the paper has a buffer of 1. With a larger buffer, v is the mean of the arrivals' terms,
+weighted by the client weights. The paper's clients add a proximal term, which `client.proximal_mu` supplies.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from fedsim.strategies.staleness.polynomial import Polynomial
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedAsync(Rule):
+class FedAsync(Rule[Population]):
     """FedAsync: mix each arriving client model into the global model (Xie et al. 2020).
 
     >>> import numpy as np
@@ -50,11 +51,11 @@ class FedAsync(Rule):
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the updates and, if any is stale, that of starting minus current models."""
+        """Request the weighted sum of the updates and, if any is stale, of each start model minus the current one."""
         shares = state.weights[cohort.clients] * self.mixing * self.staleness.compute(cohort.staleness)
         return {"update": LinearSum(shares)} | ({"lag": LinearSum(shares, of=LAG)} if cohort.staleness.any() else {})
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Add the two sums, and divide by the total weight of the clients in the buffer."""
+        """Return the step from the global model toward the arriving client models, averaged over the buffer."""
         total = sums["update"] + sums["lag"] if "lag" in sums else sums["update"]
         return state, total / state.weights[cohort.clients].sum() if len(cohort) else None

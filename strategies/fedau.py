@@ -1,9 +1,10 @@
 """FedAU: weight each update by the client's mean participation interval, a running estimate of 1/p_i.
 
 Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
-arXiv 2306.03401, Algorithms 1 and 2, and the authors' public code:
+arXiv 2306.03401, Algorithms 1 and 2, and the authors' public code. The weight w_i is the mean number of rounds between
+client i's participations so far. With S the participants and delta_i their updates:
 
-    v = (1/N) sum_S w_i delta_i        with w_i from before this round; see `fedsim.strategies.intervals`
+    v = (1/N) sum_S w_i delta_i        with w_i from before this round
 
 The sum is divided by N, not by |S| or by the sum of the weights. Client weights are uniform (a_i = 1/N).
 
@@ -11,10 +12,10 @@ The sum is divided by N, not by |S| or by the sum of the weights. Client weights
 the variance but adds bias: under Bernoulli(p) participation, E[w] converges to (1 - (1-p)^K)/p. K = 1 is exactly FedAvg
 with `normalise: population`. Under full participation, w stays 1.
 
-State: each client's number of closed intervals, open interval length and weight, O(N). Empty round: the model does not
-change, and the intervals advance.
+For each client, the server keeps the weight, the number of closed intervals and the length of the open interval. In an
+empty round, the model does not change, and the intervals advance.
 
-Departures from the paper: none. The authors' code skips empty rounds, so its intervals do not advance in them.
+There are no departures from the paper. The authors' code skips empty rounds, so its intervals do not advance in them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedAU(Rule):
+class FedAU(Rule[IntervalEstimatorState]):
     """FedAU: weight each update by the client's mean participation interval (Wang & Ji 2024).
 
     >>> import numpy as np
@@ -47,7 +48,7 @@ class FedAU(Rule):
 
     name: Literal["fedau"] = "fedau"
     cutoff: Annotated[int, Ge(1)] | None = 50
-    """K, the length at which an open interval is closed; null means no cutoff."""
+    """The longest interval between participations that is counted (the paper's K); null means no cutoff."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights; FedAU assumes 1/N."""
@@ -64,10 +65,10 @@ class FedAU(Rule):
     def step(
         self, state: IntervalEstimatorState, cohort: Cohort, sums: Sums
     ) -> tuple[IntervalEstimatorState, Vector | None]:
-        """Return the sum as the update, and advance every client's interval."""
+        """Return the weighted sum as the model update, and update each client's mean participation interval."""
         after = intervals.advance(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
     def diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
-        """Report the weights w and the intervals that were cut off."""
+        """Report each client's aggregation weight, and which absences reached the `cutoff` in this round."""
         return intervals.build_diagnostics(state, cohort, self.cutoff)

@@ -1,14 +1,15 @@
 """FedAvg: average the participants' updates, with a choice of three normalizations.
 
 McMahan et al., "Communication-efficient learning of deep networks from decentralized data", AISTATS 2017, Algorithm 1.
-With a_i = `weights`, p_i = `probabilities` and S the participants, `normalise` selects the update:
+Let S be the participants, delta_i their updates, a_i the client weights and p_i the participation probabilities.
+`normalise` selects the server's update v:
 
     participants          v = (sum_S a_i delta_i) / (sum_S a_i)      biased if the p_i differ
     population            v =  sum_S a_i delta_i                     absent clients count as zero updates
     inverse_probability   v =  sum_S (a_i / p_i) delta_i             unbiased; a round's weights do not sum to 1
 
-State: none, except an O(N) estimate of 1/p_i with `probabilities: estimated`. Empty round: the model does not change.
-With `server_noise`, `population` and `inverse_probability` still add the noise in an empty round.
+The server keeps no state, except one estimate of 1/p_i per client with `probabilities: estimated`. In an empty round,
+the model does not change. With `server_noise`, however, `population` and `inverse_probability` still add the noise.
 
 Departures from the paper: the participation process selects the clients, so their number can vary, and the
 normalization is an explicit option.
@@ -29,7 +30,7 @@ from fedsim.strategies.inverse import InverseProbabilities, Probabilities, creat
 
 @accept_aliases
 @dataclass(frozen=True, kw_only=True)
-class FedAvg(Rule):
+class FedAvg(Rule[InverseProbabilities]):
     """FedAvg: average the participants' updates, with a choice of three normalizations (McMahan et al. 2017).
 
     >>> import numpy as np
@@ -54,21 +55,21 @@ class FedAvg(Rule):
     """The delta of client-level (epsilon, delta) differential privacy. If set, the run reports `dp_epsilon`."""
 
     def unbiased(self) -> bool:
-        """Return True for `inverse_probability` with known p_i."""
+        """Return True if updates are divided by known participation probabilities, which makes their sum unbiased."""
         return self.needs_probabilities()
 
     def needs_probabilities(self) -> bool:
-        """Return True for `inverse_probability` with known p_i."""
+        """Return True if updates are divided by probabilities that the participation process must provide."""
         return self.normalise == "inverse_probability" and self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
-        """Return the source of 1/p_i, which only `inverse_probability` uses."""
+        """Return the state, which provides the inverse participation probabilities if `normalise` needs them."""
         return create_inverse_probabilities(
             self.probabilities if self.normalise == "inverse_probability" else "known", population
         )
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the updates. `inverse_probability` also divides each weight by p_i."""
+        """Request the weighted sum of the updates, divided by participation probabilities if `normalise` says so."""
         weights = state.population.weights[cohort.clients]
         scaled = weights * state.get_factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
         return {"update": LinearSum(scaled)}
@@ -76,7 +77,7 @@ class FedAvg(Rule):
     def step(
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
-        """Return the sum as the update. Under `participants`, divide it by the participants' total weight."""
+        """Return the weighted sum as the update, divided by the participants' total weight if `normalise` says so."""
         after, divided = state.advance(cohort), self.normalise == "participants"
         # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
         if len(cohort) == 0 and (divided or not self.server_noise):
@@ -84,5 +85,5 @@ class FedAvg(Rule):
         return after, sums["update"] / state.population.weights[cohort.clients].sum() if divided else sums["update"]
 
     def diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
-        """Report the estimate of 1/p_i, if there is one."""
+        """Report the estimated inverse participation probabilities, if they are estimated."""
         return state.diagnostics(cohort)

@@ -8,13 +8,13 @@ participation, at first 0. In round t a participant trains from x_i, which gives
     then, on S only:  x_i <- x,   tau_i <- t
 
 The factors t - tau_i of a client add up to the number of rounds, however rarely it participates. The method therefore
-needs no p_i, and the p_i may change over time.
+needs no participation probabilities, and these may change over time.
 
 The run's model, which is evaluated and saved, is the server's average x. It is noisy, because a client that returns
 after a long absence takes a long step. With `output: mean` it is the mean of all clients' models, as in the authors'
 experiments. The clients train in the same way in both cases.
 
-State: tau_i, O(N). The hosts store the clients' models (N x d). Empty round: nothing changes.
+The server keeps each client's tau_i, and the workers store one model per client. In an empty round, nothing changes.
 
 Departures from the paper: with `weights: examples` the means are weighted. To match the authors' code, set `clip: 0.5`,
 `output: mean` and `client.schedule: {kind: inverse_sqrt, offset: 9}`.
@@ -51,7 +51,7 @@ class FedAWE(OwnModelRule):
     """The run's model: the server's average over the participants, or the mean of all clients' models."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject server options that would move the run's model away from the clients' mean."""
+        """Reject a server optimizer or weight decay together with `output: mean`, and any drift correction."""
         yield from super().problems()
         for key in ("server_optimizer", "server_weight_decay") if self.output == "mean" else ():
             if getattr(self, key):
@@ -64,26 +64,26 @@ class FedAWE(OwnModelRule):
                 )
 
     def start(self, params: Parameters, population: Population) -> LastRounds:
-        """Start with all models equal."""
+        """Return the initial state, in which all clients hold the initial model."""
         return replace(
             super().start(params, population), ahead=np.zeros(len(params)) if self.output == "mean" else None
         )
 
     def order(self, state: LastRounds, cohort: Cohort) -> Order:
-        """Make sure that the last participants receive the server's average, even with `output: mean`."""
+        """With `output: mean`, send the offset that turns the mean of all clients into the participants' average."""
         return NOTHING if state.ahead is None else Order({AHEAD: state.ahead})
 
     def server_rate(self, round: int) -> float:
-        """Return 1: `step` applies the server's learning rate itself, to the deltas and not to the clients' models."""
+        """Return 1, because `step` applies `server_lr` itself: to the clients' updates, but not to their models."""
         return 1.0
 
     def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sums of the clients' offsets from the server's model, and of their repeated updates."""
+        """Request the weighted sums of each client's model minus the server's, and of its update times its absence."""
         weights, gaps = state.population.weights[cohort.clients], cohort.round - state.rounds[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 
     def step(self, state: LastRounds, cohort: Cohort, sums: Sums) -> tuple[LastRounds, Vector | None]:
-        """Move the run's model to the participants' average, or to the new mean of all clients."""
+        """Return the step from the global model to the participants' average, or to the new mean of all clients."""
         weight = float(state.population.weights[cohort.clients].sum())
         if weight == 0.0:
             return state.after(cohort), None

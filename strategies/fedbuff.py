@@ -1,7 +1,7 @@
 """FedBuff: average a buffer of updates, and discount the stale ones.
 
 Nguyen et al., "Federated learning with buffered asynchronous aggregation", AISTATS 2022, arXiv 2106.06639. With S the
-buffer, tau_i the staleness of an update and w = `staleness`:
+buffer, tau_i the staleness of the update delta_i, and w the weight function `staleness`, the server's update is:
 
     v = (1/|S|) sum_S w(tau_i) delta_i
 
@@ -10,7 +10,7 @@ With `weights: examples`, v = (sum_S a_i w(tau_i) delta_i) / (sum_S a_i). Withou
 The rule is biased toward fast clients: with small steps it minimizes sum_i r_i mean(w(tau_i)) f_i, where r_i is how
 often client i arrives. Discounting makes this bias larger, because slow clients are both rare and late.
 
-State: none. Empty buffer: the model does not change.
+The server keeps no state. If the buffer is empty, the model does not change.
 
 Libraries implement different rules under this name. This one divides by the number of updates, not by the sum of the
 weights w, and a fresh update has the weight 1. It leaves out the paper's secure aggregation and differential privacy.
@@ -27,7 +27,7 @@ from fedsim.strategies.staleness.polynomial import Polynomial
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedBuff(Rule):
+class FedBuff(Rule[Population]):
     """FedBuff: average a buffer of asynchronous updates, and discount the stale ones (Nguyen et al. 2022).
 
     >>> import numpy as np
@@ -52,5 +52,5 @@ class FedBuff(Rule):
         return {"update": LinearSum(state.weights[cohort.clients] * self.staleness.compute(cohort.staleness))}
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Divide the sum by the total weight of the clients in the buffer."""
+        """Divide the weighted sum of the updates by the total weight of the clients in the buffer."""
         return state, sums["update"] / state.weights[cohort.clients].sum() if len(cohort) else None

@@ -1,14 +1,14 @@
 """FedExP: take a larger server step when the clients' updates disagree.
 
 Jhunjhunwala, Wang and Joshi, "FedExP: speeding up federated averaging via extrapolation", ICLR 2023, arXiv 2301.09604,
-eq. 6. With mean = (1/|S|) sum_S delta_i:
+eq. 6. With S the participants, delta_i their updates and mean = (1/|S|) sum_S delta_i, the server's update is:
 
     v = mean * max(1, sum_S ||delta_i||^2 / (2 |S| (||mean||^2 + eps)))
 
 Identical updates give a factor of 1, which is FedAvg. Client weights are uniform (a_i = 1/N). The rule is not linear in
-the updates, so fedsim reports no effective weights, and the probe uses sampling only.
+the updates, so fedsim reports no effective weights, and the probe estimates bias and variance by sampling only.
 
-State: none. Empty round: the model does not change.
+The server keeps no state. In an empty round, the model does not change.
 
 Departures from the paper: the cohort size can vary. fedsim evaluates the last iterate, and the paper evaluates the mean
 of the last two.
@@ -32,7 +32,7 @@ from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedExP(Rule):
+class FedExP(Rule[tuple[()]]):
     """FedExP: average the updates, and extrapolate more when they disagree (Jhunjhunwala et al. 2023).
 
     >>> rule, cohort = FedExP(eps=0.0), Cohort(1, np.array([0, 1]))
@@ -53,7 +53,7 @@ class FedExP(Rule):
         yield from check_uniform_weights(self.weights, "fedexp")
 
     def start(self, params: Parameters, population: Population) -> tuple[()]:
-        """Return an empty state."""
+        """Return an empty state, because FedExP keeps nothing between rounds."""
         return ()
 
     def ask(self, state: tuple[()], cohort: Cohort) -> Mapping[str, Asked]:

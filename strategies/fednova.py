@@ -1,7 +1,8 @@
 r"""FedNova: normalize each client's update by its amount of local work before averaging.
 
 Wang et al., "Tackling the objective inconsistency problem in heterogeneous federated optimization", NeurIPS 2020, arXiv
-2007.07481, Algorithm 1. With A = sum_S a_i:
+2007.07481, Algorithm 1. With S the participants, delta_i their updates, a_i their weights and A = sum_S a_i, the
+server's update is:
 
     v = tau_eff sum_S (a_i / A) delta_i / n_i,      tau_eff = sum_S (a_i / A) e_i
 
@@ -18,7 +19,7 @@ under a constant gradient of 1, divided by lr, and e_i is the same distance with
 Nesterov momentum, per-step learning rate schedules, and momentum together with a proximal term. Without a proximal
 term, equal step counts give results that are bitwise identical to FedAvg with `normalise: participants`.
 
-State: none. Empty round: the model does not change.
+The server keeps no state. In an empty round, the model does not change.
 
 Departures from the paper: the participation process selects the clients. For momentum together with a proximal term,
 the authors' code chains its two recurrences and uses e_i = tau_i. Adaptive client optimizers and custom training use
@@ -39,7 +40,7 @@ from fedsim.core.local_work import LocalWork
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedNova(Rule):
+class FedNova(Rule[Population]):
     """FedNova: average updates that are normalized by each client's amount of local work (Wang et al. 2020).
 
     >>> rule, population = FedNova(), Population(np.ones(2, np.int64), np.full(2, 0.5), steps=np.array([1, 4]))
@@ -55,55 +56,56 @@ class FedNova(Rule):
     name: Literal["fednova"] = "fednova"
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population, which is the whole state."""
+        """Return the population as the state, because it holds the client weights and numbers of local steps."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the updates, each divided by its client's local work, up to a common factor."""
-        normalizers, _ = _relative_work(state, cohort)
+        normalizers, _ = _compute_relative_work(state, cohort)
         return {"update": LinearSum(state.weights[cohort.clients] / normalizers)}
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Multiply by the effective number of steps (tau_eff), and divide by the participants' total weight."""
+        """Average the normalized updates, and multiply the mean by the effective number of local steps (tau_eff)."""
         if len(cohort) == 0:
             return state, None
         weights = state.weights[cohort.clients]
         total = weights.sum()
-        _, effective = _relative_work(state, cohort)
+        _, effective = _compute_relative_work(state, cohort)
         tau_eff = float((weights * effective).sum() / total)
         return state, tau_eff * sums["update"] / total
 
 
-def _relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
-    """Return FedNova's normalizers n_i and effective steps e_i (|S|,), divided by the n_i with the most steps.
+def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
+    """Return each participant's FedNova normalizer and effective number of steps, relative to the largest client.
 
-    The common divisor cancels in the update. It makes the factors exactly 1 for equal step counts.
+    Both are divided by the normalizer for the largest number of steps. This divisor cancels in the update, and makes
+    the factors exactly 1 if all clients take the same number of steps.
     """
     if population.steps is None:
         return np.ones(len(cohort)), np.ones(len(cohort))
-    most, work = int(population.steps.max()), population.work
+    max_steps, work = int(population.steps.max()), population.work
     if work is not None and work.ours and work.optimizer == "sgd":
-        normalizers, effective = _compute_step_distances(work, 1 if work.constant_rate else cohort.round, most)
+        normalizers, effective = _compute_step_distances(work, 1 if work.constant_rate else cohort.round, max_steps)
     else:
-        normalizers = effective = np.arange(most + 1, dtype=np.float64)
+        normalizers = effective = np.arange(max_steps + 1, dtype=np.float64)
     steps = population.steps[cohort.clients]
-    return normalizers[steps] / normalizers[most], effective[steps] / normalizers[most]
+    return normalizers[steps] / normalizers[max_steps], effective[steps] / normalizers[max_steps]
 
 
 @lru_cache(maxsize=32)
-def _compute_step_distances(work: LocalWork, round: int, most: int) -> tuple[Vector, Vector]:
-    """Return FedNova's normalizer n and effective steps e after 0, 1, ..., `most` steps of SGD in a round."""
-    rates = [work.rate(round, step) for step in range(1, most + 1)]
+def _compute_step_distances(work: LocalWork, round: int, max_steps: int) -> tuple[Vector, Vector]:
+    """Return FedNova's normalizer and effective number of steps after 0, 1, ..., `max_steps` steps of SGD."""
+    rates = [work.rate(round, step) for step in range(1, max_steps + 1)]
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate
 
     def distances(mu: float) -> Vector:
-        moved, velocity = np.zeros(most + 1), 0.0
+        moved, velocity = np.zeros(max_steps + 1), 0.0
         for done, rate in enumerate(rates):
             gradient = 1.0 - mu * unit * float(moved[done])
             velocity = work.momentum * velocity + gradient
             direction = gradient + work.momentum * velocity if work.nesterov else velocity
             moved[done + 1] = moved[done] + (rate / unit if unit else 0.0) * direction
         # There is no positive distance to divide by if the learning rate is 0 or the proximal term is unstable.
-        return np.where(moved > 0, moved, np.arange(most + 1))
+        return np.where(moved > 0, moved, np.arange(max_steps + 1))
 
     return distances(work.proximal_mu), distances(0.0)

@@ -1,18 +1,19 @@
 """FedPBC: all clients train in every round, and the server sends its average only to the participants.
 
 Xiang, Ioannidis, Yeh, Joe-Wong and Su, 2024, arXiv 2404.10091. PBC stands for postponed broadcast. Every client trains
-from its own model x_i in every round, also when it cannot reach the server:
+from its own model x_i in every round, also when it cannot reach the server. With delta_i its update and S the
+participants:
 
     on all clients:   x_i <- x_i + delta_i
     x = mean_S x_i
     then, on S only:  x_i <- x
 
 Averaging within S does not change the mean of all x_i, so every client's training enters that mean with the same
-weight. The method needs no p_i. The run's model is the server's average x. A round costs as much computation as one
-with full participation, but only the participants count as traffic.
+weight. The method needs no participation probabilities. The run's model is the server's average x. A round costs as
+much computation as one with full participation, but only the participants count as traffic.
 
-State: the clients' last rounds, O(N). The hosts store the clients' models (N x d). Empty round: the clients train, and
-the server's model does not change.
+The server keeps each client's last round, and the workers store one model per client. In an empty round, the clients
+train, and the server's model does not change.
 
 Departures from the paper: with `weights: examples` the mean is weighted.
 """
@@ -40,11 +41,11 @@ class FedPBC(OwnModelRule):
     name: Literal["fedpbc"] = "fedpbc"
 
     def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sums of the participants' offsets from the server's model, and of their updates."""
+        """Request the weighted sums of each participant's own model minus the server's, and of its update."""
         weights = state.population.weights[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "update": LinearSum(weights)}
 
     def step(self, state: LastRounds, cohort: Cohort, sums: Sums) -> tuple[LastRounds, Vector | None]:
-        """Move the server's model to the participants' mean."""
+        """Return the step from the server's model to the weighted mean of the participants' models."""
         weight = float(state.population.weights[cohort.clients].sum())
         return state.after(cohort), (sums["offset"] + sums["update"]) / weight if weight else None

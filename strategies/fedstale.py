@@ -1,7 +1,8 @@
 """FedStale: combine fresh and stale client updates, with weight beta on the stale ones.
 
-Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024, arXiv 2405.04171. With
-a_i = `weights`, p_i = `probabilities`, h_i the client's memory before this round, and H = sum_i a_i h_i:
+Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024, arXiv 2405.04171. Let S
+be the participants, a_i the client weights and p_i the participation probabilities. Let delta_i be client i's new
+update, h_i its stored update from before this round, and H = sum_i a_i h_i. The server's update v is:
 
     v = sum_S (a_i / p_i) (delta_i - beta h_i) + beta H
     then, on S only:  H <- H + sum_S a_i (delta_i - h_i),   h_i <- delta_i
@@ -21,9 +22,9 @@ code. With `gradient`, h_i and H are rescaled by lr_t / lr_i, which only matters
 
 In each round, the participants' terms times 1/p_i give unbiased estimates of both sums. The estimates enter moving
 averages with weight 0.2, and beta is the ratio of the averages, clipped to [0, `beta_max`]. Only earlier rounds count,
-so beta does not depend on the current participants. Beta starts at 1/2. It keeps its value while all memories are zero
-or all p_i are 1. The formula assumes independent participation (`bernoulli`, `full`, or groups of these) with known
-p_i. With any other process, or with estimated or different listed p_i, it is a heuristic, and the summary and the
+so beta does not depend on the current participants. Beta starts at 1/2. It keeps its value while all stored updates are
+zero or all p_i are 1. The formula assumes independent participation (`bernoulli`, `full`, or groups of these) with
+known p_i. With any other process, or with estimated or different listed p_i, it is a heuristic, and the summary and the
 metric `beta_heuristic` say so. The metric `beta` reports the value. For a process that is not independent, list the
 p_i.
 
@@ -36,9 +37,9 @@ participation, clipped to [0, `beta_max`], which keeps the update unbiased. This
 beta_i starts at 1/2 and stays there while h_i = 0. There is no running mean, so each round reads all stored updates.
 The metric `beta` reports the mean of the beta_i, and the vector `client_beta` reports each.
 
-State: H, float64, O(d), plus O(N) counters with `probabilities: estimated`. The hosts store the memories h_i (N x d).
-Empty round: `on_empty: apply` moves the model by beta H, as the formula says. `skip` changes neither the model nor H,
-which biases the update by -beta P(empty) H.
+The server keeps H in float64, plus counters for each client with `probabilities: estimated`. The workers store one h_i
+per client. In an empty round, `on_empty: apply` moves the model by beta H, as the formula says. `skip` changes neither
+the model nor H, which biases the update by -beta P(empty) H.
 
 Departures from the paper: the a_i can be proportional to the number of examples, and the p_i can be listed or
 estimated. To match the authors' code, set `probabilities: estimated`, `weights: examples`, `on_empty: skip` and
@@ -72,13 +73,20 @@ from fedsim.core.contracts import (
 from fedsim.strategies import inverse
 from fedsim.strategies.inverse import InverseProbabilities, Probabilities
 
-START, NEW = 0.5, 0.2
+INITIAL_BETA, AVERAGING_RATE = 0.5, 0.2
 """The initial value of `beta: auto`, and the weight of the newest round in its moving averages."""
 
 
 @dataclass(frozen=True)
 class AutoBeta:
-    """The state of `beta: auto`: two moving averages, their ratio beta, and whether its formula holds for this run."""
+    """FedStale's running estimate of the beta that minimizes the update's variance (`beta: auto`).
+
+    Attributes
+    ----------
+    product, square : moving averages of the weighted sums of <new update, stored update> and of ||stored update||^2.
+    beta : their ratio, clipped.
+    exact : whether clients take part independently with known probabilities, as the formula assumes.
+    """
 
     product: float
     square: float
@@ -86,19 +94,23 @@ class AutoBeta:
     exact: bool
 
     def advance(self, product: float, square: float, largest: float) -> AutoBeta:
-        """Return the state after a round with these sums."""
-        product = (1 - NEW) * self.product + NEW * product
-        square = (1 - NEW) * self.square + NEW * square
+        """Add one round's sums to the two moving averages, and recompute beta as their ratio, at most `largest`."""
+        product = (1 - AVERAGING_RATE) * self.product + AVERAGING_RATE * product
+        square = (1 - AVERAGING_RATE) * self.square + AVERAGING_RATE * square
         beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # 0 until memories exist
         return AutoBeta(product, square, beta, self.exact)
 
 
 @dataclass(frozen=True)
 class StaleState:
-    """FedStale's server state.
+    """The server's state for FedStale and FedVARP.
 
-    It holds the weighted mean H (d,) of the stored updates, the source of the factors 1/p_i, the state of `beta: auto`,
-    and each client's beta (N,) under `beta: per_client`.
+    Attributes
+    ----------
+    mean : the weighted mean of all clients' stored updates.
+    inverse : provides the inverse participation probabilities.
+    auto : the estimate of beta, with `beta: auto`.
+    betas : each client's beta, with `beta: per_client`.
     """
 
     mean: Vector
@@ -108,7 +120,7 @@ class StaleState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedStale(Rule):
+class FedStale(Rule[StaleState]):
     """FedStale: combine fresh and stale client updates, with weight beta on the stale ones (Rodio & Neglia 2024).
 
     >>> rule = FedStale(beta=0.5)
@@ -142,35 +154,39 @@ class FedStale(Rule):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def needs_coins(self) -> str | None:
-        """Return "beta" if `beta: auto` needs independent participation. Listing the p_i accepts it as a heuristic."""
+        """Return "beta" for `beta: auto`, which assumes independent participation, unless probabilities are listed."""
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
     def unbiased(self) -> bool:
-        """Return True for a fixed or per-client beta with known p_i, if empty rounds also move the model."""
+        """Return True unless beta is `auto`, the probabilities are listed or estimated, or empty rounds are skipped."""
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
     def needs_probabilities(self) -> bool:
-        """Return True if the p_i must come from the participation process."""
+        """Return True if the participation process must provide the clients' probabilities."""
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> StaleState:
-        """Start with the mean H of the stored updates at zero."""
-        known = inverse.create_inverse_probabilities(self.probabilities, population)
+        """Return FedStale's initial state, in which the mean of the stored updates is zero."""
+        inverse_probabilities = inverse.create_inverse_probabilities(self.probabilities, population)
         if self.beta == "per_client":
-            return StaleState(np.zeros(0), known, betas=np.full(population.num_clients, self._get_beta_limit(START)))
+            return StaleState(
+                np.zeros(0), inverse_probabilities, betas=np.full(population.num_clients, self._clip_beta(INITIAL_BETA))
+            )
         auto = (
-            AutoBeta(0.0, 0.0, self._get_beta_limit(START), known.is_exact(population)) if self.beta == "auto" else None
+            AutoBeta(0.0, 0.0, self._clip_beta(INITIAL_BETA), inverse_probabilities.is_exact(population))
+            if self.beta == "auto"
+            else None
         )
-        return StaleState(np.zeros(len(params)), known, auto)
+        return StaleState(np.zeros(len(params)), inverse_probabilities, auto)
 
-    def _get_beta_limit(self, beta: float) -> float:
+    def _clip_beta(self, beta: float) -> float:
         return min(beta, 1.0 if self.beta_max is None else self.beta_max)
 
     def _get_beta(self, state: StaleState) -> float:
         return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
 
     def ask(self, state: StaleState, cohort: Cohort) -> dict[str, Asked]:
-        """Request the corrected update, the change of H, and the two sums that `beta: auto` needs."""
+        """Request the weighted sum of new minus beta times stored updates, and the sums that keep the state current."""
         weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_factors()))
         scaled = weights * factors  # a_i / p_i
         if state.betas is not None:
@@ -181,39 +197,39 @@ class FedStale(Rule):
                 "products": ClientDots(ones, "delta", "h"),
                 "squares": ClientDots(ones, "h", "h"),
             }
-        asked: dict[str, Asked] = {
+        requests: dict[str, Asked] = {
             "update": LinearSum(scaled, -self._get_beta(state) * scaled),
             # H must sum the memories as stored, after rounding
             "innovation": LinearSum(weights, -weights, stored=True),
         }
         if self.beta == "auto":
-            each = scaled * weights * (factors - 1)  # q_i / p_i
-            asked |= {"product": Dot(each, "delta", "h"), "square": Dot(each, "h", "h")}
-        return asked
+            dot_weights = scaled * weights * (factors - 1)  # q_i / p_i
+            requests |= {"product": Dot(dot_weights, "delta", "h"), "square": Dot(dot_weights, "h", "h")}
+        return requests
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
-        """Compute the update with the old mean H of the stored updates, then update H."""
+        """Add beta times the mean of all stored updates to the participants' sum, and then update that mean."""
         after = state.inverse.advance(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
         if state.betas is not None:
             betas, seen = state.betas.copy(), sums["squares"][:, 0] > 0
             best = sums["products"][seen, 0] / sums["squares"][seen, 0]
-            betas[cohort.clients[seen]] = np.clip(best, 0.0, self._get_beta_limit(np.inf))
+            betas[cohort.clients[seen]] = np.clip(best, 0.0, self._clip_beta(np.inf))
             return replace(state, inverse=after, betas=betas), sums["update"] + sums["absent"]
         # Beta and H are from before the round, as in `ask`.
         update = sums["update"] + self._get_beta(state) * state.mean
         auto = state.auto
         if auto is not None:
-            auto = auto.advance(float(sums["product"][0]), float(sums["square"][0]), self._get_beta_limit(np.inf))
+            auto = auto.advance(float(sums["product"][0]), float(sums["square"][0]), self._clip_beta(np.inf))
         return StaleState(state.mean + sums["innovation"], after, auto), update
 
     def memory_mean(self, state: StaleState) -> Vector | None:
-        """Return the weighted mean H of the stored updates, or None under `beta: per_client`."""
+        """Return the weighted mean of all stored updates, or None with `beta: per_client`, which keeps no mean."""
         return state.mean if state.betas is None else None
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
-        """Report the estimate of 1/p_i if there is one, and the round's beta unless it is fixed."""
+        """Report beta and the inverse participation probabilities, if they are estimated during the run."""
         base = state.inverse.diagnostics(cohort)
         if state.betas is not None:
             values = {**base.values, "beta": float(state.betas.mean())}

@@ -1,6 +1,7 @@
 """FedStaleAsync: combine a buffer of updates with all stored updates, each discounted by its age.
 
-The rule follows its authors' code, AsyncFlower (github.com/anon8281714-boop/FedStaleAsync, commit 70890fc):
+The rule follows its authors' code, AsyncFlower (github.com/anon8281714-boop/FedStaleAsync, commit 70890fc). With S the
+buffer, delta_i an arriving update and h_i a client's stored update:
 
     v = sum_i a_i b_i h_i + sum_S (a_i / p_i) (w(tau_i) delta_i - c_i h_i),   then   h_i <- delta_i on S
 
@@ -13,12 +14,14 @@ The rule follows its authors' code, AsyncFlower (github.com/anon8281714-boop/Fed
 `probabilities: estimated` takes 1/p_i as the mean number of steps between a client's arrivals, and counts an interval
 as at most `cutoff`. `uniform` takes p_i = |S| / (the number of clients seen), and at least 0.001.
 
-State: six numbers per client, O(N). The hosts store the h_i (N x d), and read all of them in every step. Empty buffer:
-the model does not change.
+The server keeps six numbers per client. The workers store one h_i per client, and read all of them in every step. If
+the buffer is empty, the model does not change.
 
 The defaults of `weights` and `cutoff` are the authors'. Their code has no default for w, b and the estimator of p_i; it
-uses the weight 1 if none is given. Departures: a client can be in one buffer twice, and h_i is then renewed between
-its arrivals. The options for groups of clients and the first round with all clients are left out.
+uses the weight 1 if none is given.
+
+Departures from the authors' code: a client can be in one buffer twice, and h_i is then renewed between its arrivals.
+The options for groups of clients and the first round with all clients are left out.
 """
 
 from __future__ import annotations
@@ -42,15 +45,15 @@ LOWEST_UNIFORM_PROBABILITY = 0.001
 
 @dataclass(frozen=True)
 class ArrivalHistory:
-    """What the server knows about each client. All arrays have shape (N,).
+    """FedStaleAsync's record of when each client's updates arrived. Each array has one entry per client.
 
     Attributes
     ----------
-    buffers : the number of buffers that the client was in.
+    buffers : the number of server steps whose buffer held an update of the client.
     last_step : the last of these steps; 0 if there is none.
     interval : the mean of the capped intervals between these steps.
-    version : the model version that h_i was trained from.
-    weight_sum, weight_count : the sum and the number of the b_i since h_i was stored.
+    version : the model version from which the client's stored update was trained.
+    weight_sum, weight_count : the sum and the number of the age weights that the stored update has had so far.
     """
 
     buffers: Ids
@@ -63,7 +66,7 @@ class ArrivalHistory:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedStaleAsync(Rule):
+class FedStaleAsync(Rule[ArrivalHistory]):
     """FedStaleAsync: combine a buffer of asynchronous updates with all stored updates, each discounted by its age.
 
     >>> rule = FedStaleAsync()
@@ -91,12 +94,14 @@ class FedStaleAsync(Rule):
     """The longest interval between arrivals, in server steps, that `probabilities: estimated` counts."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject a relative threshold without a hinge."""
-        if self.relative_threshold and not any(type(one) is Hinge for one in (self.staleness, self.memory_staleness)):
-            yield "relative_threshold", "needs `kind: hinge` in staleness or memory_staleness"
+        """Reject `relative_threshold` unless one of the staleness weights is of kind `hinge`."""
+        if self.relative_threshold and not any(
+            type(weight) is Hinge for weight in (self.staleness, self.memory_staleness)
+        ):
+            yield "relative_threshold", "only applies to a hinge; set `kind: hinge` in staleness or memory_staleness"
 
     def start(self, params: Parameters, population: Population) -> ArrivalHistory:
-        """Start with no client seen."""
+        """Return the initial state, in which no client's update has arrived yet."""
         count = population.num_clients
         if isinstance(self.probabilities, tuple) and len(self.probabilities) != count:
             raise ScenarioError(f"strategy.probabilities: has {len(self.probabilities)} entries for {count} clients")
@@ -104,27 +109,34 @@ class FedStaleAsync(Rule):
         return ArrivalHistory(integers, integers, numbers, integers, numbers, integers, population)
 
     def ask(self, state: ArrivalHistory, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the terms of the buffer's clients, and the weighted sum of the others' stored updates."""
+        """Request the weighted sum of the arriving updates, and that of the absent clients' stored updates."""
         clients, a = cohort.clients, state.population.weights
         p = self._estimate_probabilities(self._count_arrivals(state, cohort), cohort)
-        b = self._weigh_memories(state, cohort, p)
+        b = self._compute_memory_weights(state, cohort, p)
         stored, c = b[clients], (state.weight_sum[clients] + b[clients]) / (state.weight_count[clients] + 1)
         # For a client's later arrival in this buffer, h_i is its previous arrival, which the first sum does not cover.
         again = np.flatnonzero(clients[1:] == clients[:-1]) + 1
         stored[again] = 0.0
-        c[again] = self._weigh(self.memory_staleness, cohort.staleness[again - 1], p[clients[again]])
-        w, scaled = self._weigh(self.staleness, cohort.staleness, p[clients]), a[clients] / p[clients]
+        c[again] = self._compute_staleness_weights(
+            self.memory_staleness, cohort.staleness[again - 1], p[clients[again]]
+        )
+        w, scaled = (
+            self._compute_staleness_weights(self.staleness, cohort.staleness, p[clients]),
+            a[clients] / p[clients],
+        )
         return {
             "arrived": LinearSum(scaled * w, a[clients] * stored - scaled * c),
             "absent": LinearSum(np.zeros(len(a)), a * b, over="all memories"),
         }
 
     def step(self, state: ArrivalHistory, cohort: Cohort, sums: Sums) -> tuple[ArrivalHistory, Vector | None]:
-        """Divide the sums by the total weight of the clients seen, and record the arrivals."""
+        """Divide both sums by the total weight of the clients seen so far, and record which updates arrived."""
         if len(cohort) == 0:
             return state, None
         after = self._count_arrivals(state, cohort)
-        weight_sum = state.weight_sum + self._weigh_memories(state, cohort, self._estimate_probabilities(after, cohort))
+        weight_sum = state.weight_sum + self._compute_memory_weights(
+            state, cohort, self._estimate_probabilities(after, cohort)
+        )
         weight_count, version = state.weight_count + 1, state.version.copy()
         weight_sum[cohort.clients], weight_count[cohort.clients] = 0.0, 0
         last = np.append(cohort.clients[1:] != cohort.clients[:-1], True)
@@ -134,7 +146,7 @@ class FedStaleAsync(Rule):
         return after, (sums["arrived"] + sums["absent"]) / seen
 
     def _count_arrivals(self, state: ArrivalHistory, cohort: Cohort) -> ArrivalHistory:
-        """Return the state with this step's intervals included."""
+        """Update each arriving client's number of arrivals and its mean interval between arrivals."""
         clients = np.unique(cohort.clients)
         buffers, last_step, interval = state.buffers.copy(), state.last_step.copy(), state.interval.copy()
         newest = np.minimum(cohort.round - last_step[clients], self.cutoff)
@@ -153,13 +165,15 @@ class FedStaleAsync(Rule):
             return np.full(len(seen), max(share, LOWEST_UNIFORM_PROBABILITY))
         return np.broadcast_to(np.asarray(self.probabilities, np.float64), seen.shape)
 
-    def _weigh_memories(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
+    def _compute_memory_weights(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
         """Return the weight (N,) of each client's stored update, given its age; 0 if there is no stored update."""
         stored, b = np.flatnonzero(state.buffers), np.zeros(len(p))
-        b[stored] = self._weigh(self.memory_staleness, cohort.round - 1 - state.version[stored], p[stored])
+        b[stored] = self._compute_staleness_weights(
+            self.memory_staleness, cohort.round - 1 - state.version[stored], p[stored]
+        )
         return b
 
-    def _weigh(self, weight: StalenessWeight, staleness: Ids, p: Vector) -> Vector:
+    def _compute_staleness_weights(self, weight: StalenessWeight, staleness: Ids, p: Vector) -> Vector:
         if self.relative_threshold and type(weight) is Hinge:
             return weight.compute(staleness, 1.0 / p)
         return weight.compute(staleness)

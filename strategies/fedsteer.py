@@ -3,7 +3,7 @@
 Zhang, Pereira, Siew, Liu, Joe-Wong and El-Azouzi, "FedSteer: taming extreme gradient staleness in federated learning
 with corrective projections and caching", UAI 2026, arXiv 2606.10124. The columns of Q (d x k) are the stored updates of
 k core clients, each divided by k. Every client has k coefficients s_i, at first 0, and Q s_i stands in for its stored
-update. With a_i = `weights`, p_i = `probabilities` and lambda = `ridge`:
+update. With participants S, client weights a_i, participation probabilities p_i and lambda = `ridge`:
 
     v = sum_i a_i Q s_i + sum_S (a_i / p_i) (delta_i - Q s_i)
     refit, on S only:  s_i <- (Q'Q + lambda I)^-1 Q' delta_i
@@ -17,8 +17,8 @@ The candidates are the clients seen so far. Orthogonal matching pursuit picks th
 set of target updates, and the targets' s_i are refitted. With `core: participants` the targets are the candidates' own
 stored updates. With a list of clients nothing is chosen. The vector `core` records the core of a run.
 
-State: Q and the s_i, O(k d + N k), and the updates of all clients seen while the core is being chosen. Empty round: the
-model moves by sum_i a_i Q s_i.
+The server keeps Q and the s_i, which takes O(k d + N k) memory. While the core is being chosen, it also keeps the
+updates of all clients seen. In an empty round, the model moves by sum_i a_i Q s_i.
 
 Departures from the authors' code: it chooses the core before the step, from the model's last tensor only, and its main
 experiments search by swaps from a random start. Its targets are the fresh updates of all clients, absent ones included.
@@ -44,16 +44,16 @@ TINY = 1e-8
 
 @dataclass(frozen=True)
 class SteerState:
-    """The state of FedSteer. All products use `einsum`, because the last bits of `@` depend on the number of threads.
+    """FedSteer's server state, with k core clients, N clients and d parameters.
 
     Attributes
     ----------
-    inverse : the source of 1/p_i.
-    core : (k,) the core clients; -1 for a place that is not filled yet.
-    basis : (k, d) the transpose of Q.
-    coefficients : (N, k) the s_i.
+    inverse : provides the inverse participation probabilities.
+    core : (k,) the ids of the core clients; -1 for a place that is not filled yet.
+    basis : (k, d) the stored updates of the core clients, each divided by k.
+    coefficients : (N, k) each client's stored update, expressed in the basis.
     selecting : whether the core is still being chosen.
-    seen, updates : while it is, the ascending ids (m,) of the clients seen so far and their last updates (m, d).
+    seen, updates : while it is being chosen, the ascending ids of the clients seen so far and their last updates.
     """
 
     inverse: InverseProbabilities
@@ -66,7 +66,7 @@ class SteerState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedSteer(Rule):
+class FedSteer(Rule[SteerState]):
     """FedSteer: project updates onto those of k core clients, and reuse the coefficients (Zhang et al. 2026).
 
     >>> rule = FedSteer(core=(0,), refit="after")
@@ -94,7 +94,7 @@ class FedSteer(Rule):
     """The source of the participation probabilities p_i."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject an empty or repeated list of core clients, and selection options next to a list."""
+        """Reject a list of core clients that is empty, has duplicates, or is combined with the selection options."""
         if not isinstance(self.core, tuple):
             return
         if not self.core or len(set(self.core)) < len(self.core):
@@ -109,27 +109,33 @@ class FedSteer(Rule):
             yield "core", f"lists client {max(self.core)}, but the clients are 0 to {world.num_clients - 1}"
 
     def needs_probabilities(self) -> bool:
-        """Return True if the p_i must come from the participation process."""
+        """Return True if the participation process must provide the clients' probabilities."""
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> SteerState:
-        """Start with a zero basis Q and zero coefficients for every client."""
+        """Return FedSteer's initial state, in which the basis and all clients' coefficients are zero."""
         count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
         for key, message in self.problems_in(World(0, count)):  # Some datasets give N only when they are loaded.
             raise ScenarioError(f"strategy.{key}: {message}")
-        known, basis = inverse.create_inverse_probabilities(self.probabilities, population), np.zeros((len(core), size))
-        return SteerState(known, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0])
+        inverse_probabilities, basis = (
+            inverse.create_inverse_probabilities(self.probabilities, population),
+            np.zeros((len(core), size)),
+        )
+        return SteerState(
+            inverse_probabilities, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0]
+        )
 
     def ask(self, state: SteerState, cohort: Cohort) -> dict[str, ClientRows]:
-        """Request each participant's delta."""
+        """Request the individual update of each participant."""
         return {"deltas": ClientRows()}
 
     def step(self, state: SteerState, cohort: Cohort, sums: Sums) -> tuple[SteerState, Vector]:
-        """Compute the update with the old basis Q, then update the coefficients and the basis."""
+        """Compute the model update from the basis of core updates, then update the coefficients and the basis."""
         deltas, clients, weights = sums["deltas"], cohort.clients, state.inverse.population.weights
+        # All products use `einsum`, because the rounding of `@` depends on the number of threads.
         refitted = state.coefficients.copy()
-        refitted[clients] = self._fit(state.basis, deltas)
+        refitted[clients] = self._fit_coefficients(state.basis, deltas)
         used = refitted if self.refit == "before" else state.coefficients
         scaled = weights[clients] * state.inverse.get_factors()[clients]  # a_i / p_i
         mixture = np.einsum("i,ik->k", weights, used) - np.einsum("i,ik->k", scaled, used[clients])
@@ -142,17 +148,17 @@ class FedSteer(Rule):
         return self._choose_core(state, cohort, deltas) if state.selecting else state, update
 
     def diagnostics(self, state: SteerState, cohort: Cohort) -> Diagnostics:
-        """Report which clients are in the core, and the estimate of 1/p_i if there is one."""
+        """Report the core clients, and the inverse participation probabilities if they are estimated."""
         base, members = state.inverse.diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
         return replace(base, vectors={**base.vectors, "core": members.astype(np.int64)})
 
-    def _fit(self, basis: Vector, deltas: Vector) -> Vector:
-        """Return the ridge coefficients (n, k) of `deltas` (n, d) in `basis` (k, d)."""
+    def _fit_coefficients(self, basis: Vector, deltas: Vector) -> Vector:
+        """Express each update (n, d) as a combination of the basis vectors (k, d) by ridge regression."""
         gram = np.einsum("kd,ld->kl", basis, basis) + self.ridge * np.eye(len(basis))
         return _solve_each(gram, np.einsum("id,kd->ik", deltas, basis))
 
     def _choose_core(self, state: SteerState, cohort: Cohort, deltas: Vector) -> SteerState:
-        """Add the round's deltas to the candidates, choose the core again, and refit the targets' coefficients."""
+        """Select the core clients again from all clients seen so far, and refit those clients' coefficients."""
         seen, size = np.union1d(state.seen, cohort.clients), len(state.core)
         updates = np.empty((len(seen), deltas.shape[1]))
         updates[np.searchsorted(seen, state.seen)] = state.updates
@@ -161,14 +167,14 @@ class FedSteer(Rule):
         chosen = pursue_matches(updates, updates, importance[seen], size, self.ridge)
         core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
         core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size
-        coefficients[seen] = self._fit(basis, updates)
+        coefficients[seen] = self._fit_coefficients(basis, updates)
         if cohort.round < self.selection_rounds or len(seen) < size:
             return SteerState(state.inverse, core, basis, coefficients, True, seen, updates)
         return SteerState(state.inverse, core, basis, coefficients, False, core[:0], np.zeros((0, basis.shape[1])))
 
 
 def pursue_matches(candidates: Vector, targets: Vector, importance: Vector, count: int, ridge: float) -> Ids:
-    """Choose candidates by orthogonal matching pursuit, after scaling all rows to length 1.
+    """Select the candidate vectors that best explain the targets, by orthogonal matching pursuit on unit vectors.
 
     Parameters
     ----------
@@ -202,5 +208,5 @@ def pursue_matches(candidates: Vector, targets: Vector, importance: Vector, coun
 
 
 def _solve_each(matrices: Vector, sides: Vector) -> Vector:
-    """Solve one system for each row of `sides` (n, k), with a common matrix (k, k) or one for each (n, k, k)."""
+    """Solve one linear system per row of `sides` (n, k), with a common matrix (k, k) or one for each (n, k, k)."""
     return np.asarray(np.linalg.solve(matrices, sides[:, :, None])[:, :, 0], np.float64)

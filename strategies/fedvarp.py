@@ -1,7 +1,8 @@
 """FedVARP: reduce the variance of partial participation by using stored updates for absent clients.
 
 Jhunjhunwala et al., "FedVARP: tackling the variance due to partial client participation in federated learning", UAI
-2022, arXiv 2207.14130, Algorithm 2. The literature uses two forms, and `normalise` selects one:
+2022, arXiv 2207.14130, Algorithm 2. Let S be the participants, delta_i their new updates, and h_i the stored update of
+client i. The literature uses two forms of the server's update v, and `normalise` selects one:
 
     participants          v = H + (1/|S|) sum_S (delta_i - h_i),  then H <- H + (1/N) sum_S (delta_i - h_i)
                           the paper's form: H = (1/N) sum_i h_i, with S a uniform sample of fixed size
@@ -14,8 +15,8 @@ The paper stores delta_i / (lr tau), where tau is the number of local steps. The
 the same apart from tau: if the learning rate changes, h_i and H are rescaled by lr_t / lr_i. With `memory: {of:
 update}`, h_i is the update as it was sent.
 
-State: H, float64, O(d). The hosts store the memories h_i (N x d). Empty round: `on_empty: apply` moves the model by H.
-`skip` changes neither the model nor H.
+The server keeps H in float64, and the workers store one h_i per client. In an empty round, `on_empty: apply` moves the
+model by H, and `skip` changes neither the model nor H.
 
 Departures from the paper: the cohort size can vary. Clients can take different numbers of steps, and their updates are
 not divided by these numbers.
@@ -37,7 +38,7 @@ from fedsim.strategies.inverse import InverseProbabilities, Probabilities, check
 
 @accept_aliases
 @dataclass(frozen=True, kw_only=True)
-class FedVARP(Rule):
+class FedVARP(Rule[StaleState]):
     """FedVARP: use stored updates in place of absent clients to reduce variance (Jhunjhunwala et al. 2022).
 
     >>> rule = FedVARP()
@@ -58,44 +59,44 @@ class FedVARP(Rule):
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
     on_empty: Literal["apply", "skip"] = "apply"
-    """In a round without participants, move the model by H or skip the round."""
+    """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject non-uniform client weights in the paper's form."""
+        """Reject non-uniform client weights with `normalise: participants`, which assumes equal weights."""
         if self.normalise == "participants":
             yield from check_uniform_weights(self.weights, "fedvarp with normalise: participants")
 
     @property
-    def _unbiased(self) -> FedStale | None:
+    def _as_fedstale(self) -> FedStale | None:
         if self.normalise == "participants":
             return None
         return FedStale(beta=1.0, probabilities=self.probabilities, on_empty=self.on_empty)
 
     def unbiased(self) -> bool:
-        """Return True for `inverse_probability` with known p_i, if empty rounds also move the model."""
-        return self._unbiased is not None and self._unbiased.unbiased()
+        """Return True if updates are divided by known participation probabilities and empty rounds are not skipped."""
+        return self._as_fedstale is not None and self._as_fedstale.unbiased()
 
     def needs_probabilities(self) -> bool:
-        """Return True for `inverse_probability` with known p_i."""
-        return self._unbiased is not None and self._unbiased.needs_probabilities()
+        """Return True if updates are divided by probabilities that the participation process must provide."""
+        return self._as_fedstale is not None and self._as_fedstale.needs_probabilities()
 
     def start(self, params: Parameters, population: Population) -> StaleState:
-        """Start with the mean H of the stored updates at zero."""
-        if self._unbiased is not None:
-            return self._unbiased.start(params, population)
+        """Return FedVARP's initial state, in which the mean of the stored updates is zero."""
+        if self._as_fedstale is not None:
+            return self._as_fedstale.start(params, population)
         return StaleState(np.zeros(len(params)), InverseProbabilities(population))
 
     def ask(self, state: StaleState, cohort: Cohort) -> Mapping[str, Asked]:
-        """Request the sum of fresh minus stored updates twice: exact for the step, and rounded for the mean."""
-        if self._unbiased is not None:
-            return self._unbiased.ask(state, cohort)
+        """Request the sum of new minus stored updates twice: exact for the step, and as stored for the running mean."""
+        if self._as_fedstale is not None:
+            return self._as_fedstale.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
-        """Compute the update from the participants' mean correction, then update the mean H of the stored updates."""
-        if self._unbiased is not None:
-            return self._unbiased.step(state, cohort, sums)
+        """Add the participants' mean of new minus stored updates to the mean of all stored updates, then update it."""
+        if self._as_fedstale is not None:
+            return self._as_fedstale.step(state, cohort, sums)
         if len(cohort) == 0:
             return state, state.mean if self.on_empty == "apply" else None  # avoids dividing by |S| = 0
         # Divide by N, not |S|, because H is the mean of all memories.
@@ -103,9 +104,9 @@ class FedVARP(Rule):
         return replace(state, mean=mean), sums["update"] / len(cohort) + state.mean
 
     def memory_mean(self, state: StaleState) -> Vector:
-        """Return the weighted mean H of the stored updates."""
+        """Return the weighted mean of all clients' stored updates."""
         return state.mean
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
-        """Report the estimate of 1/p_i, if there is one."""
+        """Report the estimated inverse participation probabilities, if they are estimated."""
         return state.inverse.diagnostics(cohort)

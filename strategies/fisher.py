@@ -18,7 +18,7 @@ One round with long local training is the paper's model merging. Further rounds 
 send F_i and F_i delta_i in addition to delta_i, which triples the upload, and make one extra pass over their examples
 per class. The loss must be `cross_entropy`, `bce` or `mse`. `client.app` and the probe are not supported.
 
-State: none. Empty round: the model does not change.
+The server keeps no state. In an empty round, the model does not change.
 
 Departures from the paper: fedsim sums F delta rather than F theta, which avoids cancellation against x (the vector is
 still named `fisher x local`). Fisher values below 1e-30, near the limit of float32, count as 0.
@@ -39,11 +39,11 @@ import numpy as np
 from fedsim.core.client_hooks import Before, Rows, Trained
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
 
-LEAST = 1e-30
+MIN_FISHER = 1e-30
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fisher(Rule):
+class Fisher(Rule[Population]):
     """Average models coordinate by coordinate, weighted by their Fisher information (Matena & Raffel 2022).
 
     >>> rule, cohort = Fisher(), Cohort(1, np.array([0, 1]))
@@ -60,12 +60,12 @@ class Fisher(Rule):
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Return the vectors that the client sends: its Fisher information, and that information times its update."""
-        assert trained.fisher is not None, "`informed` makes clients compute the Fisher information"
-        fisher = np.where(trained.fisher < LEAST, 0.0, trained.fisher).astype(trained.fisher.dtype)
+        assert trained.fisher is not None, "the Fisher information was requested but not computed"
+        fisher = np.where(trained.fisher < MIN_FISHER, 0.0, trained.fisher).astype(trained.fisher.dtype)
         return {"fisher": fisher, "fisher x local": fisher * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population, which is the whole state."""
+        """Return the population as the state, because it holds the client weights."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
@@ -82,7 +82,7 @@ class Fisher(Rule):
         if len(cohort) == 0:
             return state, None
         mean, fisher = sums["update"] / state.weights[cohort.clients].sum(), sums["fisher"]
-        known = fisher > 0
+        is_positive = fisher > 0
         # `where` evaluates both branches, so the divisor must never be 0.
-        update: Vector = np.where(known, sums["moved"] / np.where(known, fisher, 1.0), mean)
+        update: Vector = np.where(is_positive, sums["moved"] / np.where(is_positive, fisher, 1.0), mean)
         return state, update

@@ -16,7 +16,8 @@ An absent client neither trains nor merges. A client that receives no model keep
 edges leave a smaller graph, whose weights are recomputed. On undirected graphs, Metropolis-Hastings weights stay doubly
 stochastic.
 
-State: messages in flight and the clients' clocks, O(edges). The clients hold their models, momentum and inboxes.
+The coordinating process keeps the messages in flight and the clients' clocks. The clients hold their models, their
+momentum and the models that they have received.
 
 Departures from the paper: the mixing weights, the variance target and the corrected tensors are options.
 """
@@ -34,6 +35,7 @@ from annotated_types import Ge, Le
 from fedsim.core import PeerRule, ScenarioError, World, rng
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.contracts import Ids
+from fedsim.core.state import SAVED_AS
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, Edges, Ring
 from fedsim.strategies.peers import mixing
@@ -49,9 +51,9 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 
 @dataclass(frozen=True)
 class GossipState:
-    """The coordinator's state between rounds: messages that are not merged yet, and the clients' clocks."""
+    """The state of gossip between rounds: the messages that are not merged yet, and when each client trains next."""
 
-    mail: PendingMessages
+    pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
     clocks: ClientClocks
 
 
@@ -62,7 +64,7 @@ class RoundMessages:
     Attributes
     ----------
     rows : the models that each client merges, with their weights.
-    kept : this round's messages that are merged in a later round. The receivers must store their models.
+    delayed : this round's messages that are merged in a later round. The receivers must store their models.
     attempted, dropped, delivered, in_flight : message counts. Attempted plus previously in flight equals the sum of the
         other three.
     """
@@ -83,9 +85,9 @@ class Gossip(TracksExplicitKeys, PeerRule):
     >>> rule.correction, rule.self_weight, rule.target
     ('variance', 0.5, 'neighbours')
     >>> world = World(seed=1, num_clients=4)
-    >>> everybody = np.arange(4)
-    >>> state, exchange = rule.exchange(rule.start(world), world, 1, everybody, everybody)
-    >>> exchange.rows.matrix(4)[0].tolist(), exchange.attempted
+    >>> clients = np.arange(4)
+    >>> state, exchange = rule.exchange(rule.start(world), world, 1, clients, clients)
+    >>> exchange.rows.to_dense(4)[0].tolist(), exchange.attempted
     ([0.5, 0.25, 0.0, 0.25], 8)
     """
 
@@ -128,35 +130,35 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        """The preset's values, which apply to the keys that the user did not set."""
+        """The option values that `preset` stands for. They apply to the keys that the user did not set."""
         return PRESETS.get(self.preset or "", {})
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a graph that does not fit the number of clients."""
-        found = list(self.topology.problems_in(world))
-        yield from ((f"topology.{key}".rstrip("."), message) for key, message in found)
-        if not found and isinstance(self.topology, Edges):
+        problems = list(self.topology.problems_in(world))
+        yield from ((f"topology.{key}".rstrip("."), message) for key, message in problems)
+        if not problems and isinstance(self.topology, Edges):
             try:
                 self.graph(world, 1)
             except ScenarioError as error:
                 yield "topology", str(error).removeprefix("strategy.topology: ")
 
     def graph(self, world: World, round: int) -> Graph:
-        """Return a round's graph, including absent clients. Raise ScenarioError if it is disconnected."""
+        """Return the communication graph of a round over all clients. Raise ScenarioError if it is disconnected."""
         try:
             return self.topology.graph(world, round, allow_disconnected=self.allow_disconnected)
         except ScenarioError as error:
             raise ScenarioError(f"strategy.topology: {error}, or set `allow_disconnected: true`") from error
 
     def start(self, world: World) -> GossipState:
-        """Return the state before round 1."""
+        """Check the communication graph, and return the initial state without any messages in flight."""
         self.graph(world, 1)
         idle = ClientClocks(np.zeros(0, np.int64), np.zeros(0, np.int64))
         clocks = idle if self.asynchronous is None else self.asynchronous.clocks(world.seed, world.num_clients)
         return GossipState(PendingMessages.empty(), clocks)
 
     def turns(self, state: GossipState, world: World, round: int, present: Ids) -> tuple[GossipState, Ids]:
-        """Return the next state, and the available clients that train in this round."""
+        """Return the next state, and the ids of the available clients that are due to train in this round."""
         if self.asynchronous is None:
             return state, present
         clocks, due = self.asynchronous.advance(world.seed, state.clocks, round)
@@ -165,7 +167,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     def exchange(
         self, state: GossipState, world: World, round: int, present: Ids, trained: Ids
     ) -> tuple[GossipState, RoundMessages]:
-        """Return the next state, and which new or buffered models each available client merges."""
+        """Send the trained clients' models to their neighbors. Return the next state, and what each client averages."""
         graph = self.graph(world, round)
         sending = np.isin(graph.senders, trained)
         if self.asynchronous is None:
@@ -175,38 +177,38 @@ class Gossip(TracksExplicitKeys, PeerRule):
         attempted = len(graph.senders)
         graph = graph.select_arcs(~self._find_failed_arcs(graph, world.seed, round))
         fresh = self._select_delivered(graph, world.seed, round)
-        mail = state.mail.concatenate(fresh)
-        arrived = mail.arrival <= round
-        merging = arrived & self._find_mergeable(mail, arrived, world.num_clients, present)
-        now = mail.select(np.flatnonzero(merging))
+        pending = state.pending.concatenate(fresh)
+        arrived = pending.arrival <= round
+        merging = arrived & self._find_mergeable(pending, arrived, world.num_clients, present)
+        merged = pending.select(np.flatnonzero(merging))
         rows = mixing.build_mixing_rows(
-            now.receivers,
-            now.senders,
-            now.sent,
-            now.out_degrees,
+            merged.receivers,
+            merged.senders,
+            merged.sent,
+            merged.out_degrees,
             round,
             law=self.mixing,
             self_weight=self.self_weight,
             target=self.target,
         )
-        after = mail.select(np.flatnonzero(~merging))
-        before = np.count_nonzero(state.mail.arrival >= round)  # in flight at the start of the round
+        after = pending.select(np.flatnonzero(~merging))
+        before = np.count_nonzero(state.pending.arrival >= round)  # in flight at the start of the round
         exchange = RoundMessages(
             rows=rows,
             kept=after.select(np.flatnonzero(after.sent == round)),
             attempted=attempted,
             dropped=attempted - len(fresh),
-            delivered=int(np.count_nonzero(mail.arrival[arrived] == round)),
-            in_flight=int(np.count_nonzero(mail.arrival > round)),
+            delivered=int(np.count_nonzero(pending.arrival[arrived] == round)),
+            in_flight=int(np.count_nonzero(pending.arrival > round)),
         )
         balance = exchange.dropped + exchange.delivered + exchange.in_flight
         assert attempted + before == balance, (
             "the counts of sent, dropped, delivered and pending messages do not add up"
         )
-        return replace(state, mail=after), exchange
+        return replace(state, pending=after), exchange
 
     def _find_failed_arcs(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
-        """Return a mask (E,) of the directed edges that are down in this round."""
+        """Return a mask of the graph's directed edges that fail in this round because of `edge_drop_fraction`."""
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
         # Both arcs of an edge get the same random number.
@@ -214,7 +216,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         return rng.uniforms(rng.digest(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
 
     def _select_delivered(self, graph: Graph, seed: int, round: int) -> PendingMessages:
-        """Return the messages of a round that are not lost."""
+        """Create one message per edge of the graph, draw its delay, and return the messages that are not lost."""
         senders, receivers = graph.senders, graph.receivers
         arrival = np.full(len(senders), round, np.int64)
         lost = np.zeros(len(senders), bool)
@@ -228,11 +230,11 @@ class Gossip(TracksExplicitKeys, PeerRule):
         return posted.select(np.flatnonzero(~lost))
 
     def _find_mergeable(
-        self, mail: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
+        self, pending: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
     ) -> npt.NDArray[np.bool_]:
-        """Return a mask (K,) of the messages whose receiver is available and has a full buffer."""
-        here = np.zeros(num_clients, bool)
-        here[present] = True
+        """Return a mask of the messages whose receiver is available and has received enough models to average them."""
+        can_merge = np.zeros(num_clients, bool)
+        can_merge[present] = True
         if self.asynchronous is not None:
-            here &= np.bincount(mail.receivers[arrived], minlength=num_clients) >= self.asynchronous.buffer
-        return here[mail.receivers]
+            can_merge &= np.bincount(pending.receivers[arrived], minlength=num_clients) >= self.asynchronous.buffer
+        return can_merge[pending.receivers]

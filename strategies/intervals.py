@@ -1,8 +1,8 @@
-"""Estimate 1/p_i from the intervals between a client's participations, with O(1) state per client.
+"""Estimate each client's inverse participation probability from the intervals between its participations.
 
 Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
 arXiv 2306.03401, Algorithm 2. Each client has a number of closed intervals M, an open interval length s, and a weight
-w. The weight is the mean length of the closed intervals, and starts at 1. Each round does the following, in order:
+w. The weight is the mean length of the closed intervals, and starts at 1. Each round, with the cutoff K:
 
     use w;   s <- s + 1
     if the client participated or s = K:   w <- (M w + s) / (M + 1);   M <- M + 1;   s <- 0
@@ -23,7 +23,14 @@ from fedsim.core.contracts import CUTOFF, WEIGHT, Cohort, Diagnostics, Ids, Vect
 
 @dataclass(frozen=True)
 class IntervalEstimatorState:
-    """The estimator's state: the number of closed intervals M, the open lengths s and the weights w, each (N,)."""
+    """The state of FedAU's estimate of the inverse participation probabilities, with one entry per client.
+
+    Attributes
+    ----------
+    closed : the number of completed intervals between participations.
+    open : the length of the current interval.
+    weight : the mean length of the completed intervals, which is the estimate.
+    """
 
     closed: npt.NDArray[np.int64]
     open: npt.NDArray[np.int64]
@@ -31,14 +38,16 @@ class IntervalEstimatorState:
 
 
 def start(num_clients: int) -> IntervalEstimatorState:
-    """Return the estimator before round 1."""
+    """Return the initial estimate of the inverse participation probabilities, which is 1 for every client."""
     return IntervalEstimatorState(
         np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64), np.ones(num_clients)
     )
 
 
 def advance(intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None) -> IntervalEstimatorState:
-    """Return the estimator after a round in which `clients` participated. `cutoff` is K, or None for no cutoff.
+    """Update each client's mean participation interval after a round in which `clients` took part.
+
+    An interval that reaches the length `cutoff` is closed as if the client had taken part.
 
     >>> state = start(1)
     >>> for took_part in (0, 1, 0, 0):
@@ -58,7 +67,7 @@ def advance(intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None)
 
 
 def build_diagnostics(used: IntervalEstimatorState, cohort: Cohort, cutoff: int | None) -> Diagnostics:
-    """Report the weights that a round uses, and the absent clients whose interval is cut off in that round."""
+    """Report the estimated inverse probabilities of a round, and the clients whose absence reaches the cutoff."""
     if cutoff is None:
         return Diagnostics({}, {WEIGHT: used.weight, CUTOFF: np.zeros(len(used.open), bool)})
     capped = used.open + 1 == cutoff

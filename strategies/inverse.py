@@ -1,4 +1,4 @@
-"""The factors 1/p_i of the unbiased strategies, from known, listed or estimated participation probabilities."""
+"""Inverse participation probabilities 1/p_i for unbiased aggregation, from known, listed or estimated p_i."""
 
 from __future__ import annotations
 
@@ -21,55 +21,54 @@ Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
 
 @dataclass(frozen=True)
 class InverseProbabilities:
-    """The source of 1/p_i for all clients. `estimator` is None unless the p_i are estimated."""
+    """Provides each client's inverse participation probability, from known probabilities or a running estimate."""
 
     population: Population
     estimator: IntervalEstimatorState | None = None
 
     def get_factors(self) -> Vector:
-        """Return 1/p_i (N,) for this round. An estimate only includes earlier rounds."""
+        """Return each client's inverse participation probability. An estimate includes only earlier rounds."""
         if self.estimator is not None:
             return self.estimator.weight
         if self.population.probabilities is None:
             raise ScenarioError(
-                "strategy.probabilities: 'known' needs a participation process with known p_i; "
+                "strategy.probabilities: 'known' needs a participation process with known probabilities; "
                 "list the probabilities or use 'estimated'"
             )
         return 1.0 / self.population.probabilities
 
     def is_exact(self, population: Population) -> bool:
-        """Return whether clients participate independently, with the same p_i that this object uses."""
+        """Return whether clients take part independently, with exactly the probabilities that this object uses."""
         known = self.population.probabilities
         if self.estimator is not None or not population.coins or population.probabilities is None or known is None:
             return False
         return np.array_equal(known, population.probabilities)
 
     def advance(self, cohort: Cohort) -> InverseProbabilities:
-        """Return the state after one more round. Empty and skipped rounds count too."""
+        """Update the estimated probabilities with one round's participants. Empty and skipped rounds count too."""
         if self.estimator is None:
             return self
         return InverseProbabilities(self.population, intervals.advance(self.estimator, cohort.clients, None))
 
     def diagnostics(self, cohort: Cohort) -> Diagnostics:
-        """Report the estimate that a round uses, if there is one."""
+        """Report the estimated inverse participation probabilities of a round, or nothing if they are known."""
         return SILENT if self.estimator is None else intervals.build_diagnostics(self.estimator, cohort, None)
 
 
 def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
-    """Return the source of the factors 1/p_i, in its state before round 1."""
+    """Create the provider of inverse participation probabilities that a strategy's `probabilities` option selects."""
     if probabilities == "estimated":
         return InverseProbabilities(population, intervals.start(population.num_clients))
     if isinstance(probabilities, tuple):
         listed = np.asarray(probabilities, dtype=np.float64)
         if len(listed) != population.num_clients:
-            text = f"has {len(listed)} entries for {population.num_clients} clients"
+            text = f"has {len(listed)} entries for {population.num_clients} clients; give one probability per client"
             raise ScenarioError(f"strategy.probabilities: {text}")
-        # `is_exact` compares these with the true p_i
         return InverseProbabilities(replace(population, probabilities=listed))
     return InverseProbabilities(population)
 
 
-def check_uniform_weights(weights: str, what: str) -> Iterator[tuple[str, str]]:
-    """Yield an error for non-uniform weights. `what` names the strategy that requires uniform weights."""
+def check_uniform_weights(weights: str, name: str) -> Iterator[tuple[str, str]]:
+    """Yield an error if the client weights are not uniform, for the strategy `name` that requires this."""
     if weights != "uniform":
-        yield "weights", f"{what} weights all clients equally: weights must be 'uniform', got '{weights}'"
+        yield "weights", f"must be 'uniform', because {name} gives all clients the same weight; got '{weights}'"

@@ -1,19 +1,20 @@
 """MIFA: average every client's most recent update, regardless of its age.
 
 Gu et al., "Fast federated learning in the presence of arbitrary device unavailability", NeurIPS 2021, arXiv 2106.04159,
-Algorithm 1:
+Algorithm 1. Let S be the participants, delta_i their new updates, h_i the stored update of client i, and a_i its
+weight. The server's update v is:
 
     first, on S:  H <- H + sum_S a_i (delta_i - h_i),  h_i <- delta_i;   then   v = H = sum_i a_i h_i
 
-The update is biased given S, and the rule needs no p_i. `init: zero` starts from zero memories. `init: wait` keeps the
-model fixed until every client has participated once, which the paper assumes.
+The update of a single round is biased, and the rule needs no participation probabilities. `init: zero` starts with all
+h_i = 0. `init: wait` keeps the model fixed until every client has participated once, which the paper assumes.
 
 The paper stores delta_i / lr, and so does the default, `memory: {of: gradient}`: if the learning rate changes, h_i and
 H are rescaled by lr_t / lr_i. They are not divided by the number of local steps. With `memory: {of: update}`, h_i is
 the update as it was sent.
 
-State: H, float64, O(d), and which clients have participated, O(N). The hosts store the memories h_i (N x d). Empty
-round: `on_empty: apply` moves the model by H, and `skip` leaves it unchanged.
+The server keeps H in float64, and records which clients have participated. The workers store one h_i per client. In an
+empty round, `on_empty: apply` moves the model by H, and `skip` leaves it unchanged.
 
 Departures from the paper: the a_i can be proportional to the number of examples, and clients can take different numbers
 of steps.
@@ -32,7 +33,7 @@ from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rul
 
 @dataclass(frozen=True)
 class MifaState:
-    """MIFA's server state: the weighted mean H (d,) of the stored updates, and which clients have participated (N,)."""
+    """MIFA's server state: the weighted mean of all stored updates, and which clients have participated so far."""
 
     mean: Vector
     seen: npt.NDArray[np.bool_]
@@ -40,7 +41,7 @@ class MifaState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MIFA(Rule):
+class MIFA(Rule[MifaState]):
     """MIFA: average every client's most recent update, regardless of its age (Gu et al. 2021).
 
     >>> rule = MIFA()
@@ -54,12 +55,12 @@ class MIFA(Rule):
 
     name: Literal["mifa"] = "mifa"
     init: Literal["zero", "wait"] = "zero"
-    """Start from zero memories, or keep the model fixed until every client has participated."""
+    """Start with all stored updates at zero, or keep the model fixed until every client has participated."""
     on_empty: Literal["apply", "skip"] = "apply"
-    """In a round without participants, move the model by H or skip the round."""
+    """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> MifaState:
-        """Start with the mean H of the stored updates at zero."""
+        """Return MIFA's initial state, in which the mean of the stored updates is zero."""
         return MifaState(np.zeros(len(params)), np.zeros(population.num_clients, bool), population)
 
     def _should_update(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
@@ -73,17 +74,17 @@ class MIFA(Rule):
         return seen
 
     def ask(self, state: MifaState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the change of the mean H: the weighted sum of the participants' fresh minus stored updates."""
+        """Request the weighted sum of the participants' new minus stored updates, by which their mean changes."""
         weights = state.population.weights[cohort.clients]
         # H must sum the memories as they are stored, after rounding.
         return {"innovation": LinearSum(weights, -weights, stored=True)}
 
     def step(self, state: MifaState, cohort: Cohort, sums: Sums) -> tuple[MifaState, Vector | None]:
-        """Update the mean H of the stored updates, and return the new mean as the model update."""
+        """Update the mean of all clients' stored updates, and return the new mean as the model update."""
         mean = state.mean + sums["innovation"]
         seen = self._mark_seen(state, cohort)
         return MifaState(mean, seen, state.population), mean if self._should_update(seen, cohort) else None
 
     def memory_mean(self, state: MifaState) -> Vector:
-        """Return the weighted mean H of the stored updates."""
+        """Return the weighted mean of all clients' stored updates."""
         return state.mean

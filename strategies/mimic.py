@@ -7,12 +7,14 @@ update of client i, and V_i the server's update v in that round. Both are 0 unti
     v = (1/|S|) sum_S (delta_i - h_i + V_i);    then, on S only:  h_i <- delta_i,  V_i <- v
 
 V_i - h_i is the paper's correction variable c_i. If exactly the same clients participate again, v is the previous v
-plus the mean change of their updates. Client weights are uniform (a_i = 1/N), and the rule needs no p_i. V_i is not a
-linear combination of the current memories, so fedsim reports no effective weights, and the probe uses sampling only. As
-in the authors' code, h_i and V_i are not rescaled when the learning rate changes (`memory: {of: update}`, the default).
+plus the mean change of their updates. Client weights are uniform (a_i = 1/N), and the rule needs no participation
+probabilities. V_i is not a linear combination of the stored updates, so fedsim reports no effective weights, and the
+probe estimates bias and variance by sampling only. As in the authors' code, h_i and V_i are not rescaled when the
+learning rate changes (`memory: {of: update}`, the default).
 
-State: each client's last round, O(N), and the server's update for each of those rounds, O(R d), where R is at most the
-longest absence. The hosts store the memories h_i (N x d). Empty round: the model does not change.
+The server keeps each client's last round, and its own update for each of those rounds. The number of these vectors is
+at most the length of the longest absence. The workers store one h_i per client. In an empty round, the model does not
+change.
 
 Departures from the paper: the paper has all clients participate in round 1. In fedsim, a client starts with a
 correction of 0 whenever it first participates. The authors' code takes V_i from the change of the model, which equals v
@@ -34,7 +36,13 @@ from fedsim.strategies.inverse import check_uniform_weights
 
 @dataclass(frozen=True)
 class MimicState:
-    """Each client's last round (N,), 0 for never, and the stored rounds (R,), ascending, with their updates (R, d)."""
+    """MimiC's server state: the server's update from each round in which some client last participated.
+
+    Attributes
+    ----------
+    last : each client's last round, or 0 if it has never participated.
+    rounds, updates : these rounds (R,) in ascending order, and the server's update in each (R, d).
+    """
 
     last: Ids
     rounds: Ids
@@ -42,7 +50,7 @@ class MimicState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MimiC(Rule):
+class MimiC(Rule[MimicState]):
     """MimiC: correct each client's update so that it mimics the server's update (Sun et al. 2024).
 
     >>> rule = MimiC()
@@ -76,7 +84,7 @@ class MimiC(Rule):
         return {"update": LinearSum(ones, -ones)}
 
     def step(self, state: MimicState, cohort: Cohort, sums: Sums) -> tuple[MimicState, Vector | None]:
-        """Add the server update from each participant's last round, and discard those that no client needs any more."""
+        """Average the participants' updates, each corrected with the server's update from that client's last round."""
         if len(cohort) == 0:
             return state, None
         # (R,) the number of participants whose last round is each stored round. New clients match none, so V_i = 0.
@@ -84,6 +92,6 @@ class MimiC(Rule):
         update = (sums["update"] + counts @ state.updates) / len(cohort)
         last = state.last.copy()
         last[cohort.clients] = cohort.round
-        kept = np.isin(state.rounds, last)  # otherwise the state would grow by (d,) in every round
-        rounds = np.append(state.rounds[kept], cohort.round)
-        return MimicState(last, rounds, np.vstack([state.updates[kept], update])), update
+        is_needed = np.isin(state.rounds, last)  # otherwise the state would grow by (d,) in every round
+        rounds = np.append(state.rounds[is_needed], cohort.round)
+        return MimicState(last, rounds, np.vstack([state.updates[is_needed], update])), update

@@ -18,9 +18,12 @@ OFFSET = UNSENT + "offset"
 
 @dataclass(frozen=True)
 class LastRounds:
-    """The round tau_i (N,) in which each client last participated, at first 0.
+    """The server's state for strategies in which clients keep their own models.
 
-    `ahead` (d,) is the model that the receivers get minus the run's model, if the two differ.
+    Attributes
+    ----------
+    rounds : the round in which each client last participated, at first 0.
+    ahead : the model that participants receive minus the global model that is evaluated; None if they are the same.
     """
 
     population: Population
@@ -28,17 +31,18 @@ class LastRounds:
     ahead: Vector | None = None
 
     def after(self, cohort: Cohort) -> LastRounds:
-        """Return the state after a round with these participants."""
+        """Return a copy of the state that records this round as the last round of each participant."""
         rounds = self.rounds.copy()
         rounds[cohort.clients] = cohort.round
         return replace(self, rounds=rounds)
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnModelRule(Rule):
-    """A rule in which client i trains from its own model x_i, and delta_i is its trained model minus x_i.
+class OwnModelRule(Rule[LastRounds]):
+    """Base class of strategies in which each client trains from its own model instead of from the server's.
 
-    After a round, the participants replace x_i by the server's new model. Subclasses implement `ask` and `step`.
+    A client's update is its trained model minus its own starting model. After a round, the participants replace their
+    models with the server's new one. Subclasses implement `ask` and `step`.
     """
 
     linear: ClassVar[bool] = False
@@ -46,7 +50,7 @@ class OwnModelRule(Rule):
     one_model: ClassVar[str] = "a client keeps the model that it last received, which belongs to its former cluster"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject a drift correction."""
+        """Reject a drift correction, because corrections assume that clients start from the server's model."""
         if self.correction is not None:
             yield (
                 "correction",
@@ -57,7 +61,7 @@ class OwnModelRule(Rule):
             )
 
     def start(self, params: Parameters, population: Population) -> LastRounds:
-        """Start with no client having participated."""
+        """Return the initial state, in which no client has participated yet."""
         return LastRounds(population, np.zeros(population.num_clients, np.int64))
 
     def receivers(self, state: LastRounds, round: int) -> Ids:

@@ -15,33 +15,37 @@ from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error,
 from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.gossip import Gossip
 
-CALLED = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
+RULE_METHODS = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
 """The methods that the engine calls on a rule, and their arguments."""
-PEERS = {"start": ("world",), "turns": ("state", "world", "round", "present")}
-FLOWERS = (
+GOSSIP_METHODS = {"start": ("world",), "turns": ("state", "world", "round", "present")}
+FLOWER_STRATEGY_ADVICE = (
     "is a Flower strategy. Select one of Flower's built-in strategies with `{name: stock, flower: FedAdam}`, or run "
     "your own inside its app with `fedsim flower-app PATH --participation ...`"
 )
-ALWAYS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
+OPTIONAL_METHODS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's strategy class and return its config class for `strategy: {name: ...}`."""
-    whose = plugin_ref.target if isinstance(plugin_ref.target, type) else type(plugin_ref.target)
-    if any(base.__module__.startswith("flwr.") for base in whose.__mro__):
-        raise build_mismatch_error(extension_point, plugin_ref, FLOWERS)
-    cls = check_subclass(extension_point, plugin_ref, (Rule, Gossip), "a rule has start, ask and step")
-    called = CALLED if issubclass(cls, Rule) else PEERS
-    for name, arguments in called.items():
+    target_class = plugin_ref.target if isinstance(plugin_ref.target, type) else type(plugin_ref.target)
+    if any(base.__module__.startswith("flwr.") for base in target_class.__mro__):
+        raise build_mismatch_error(extension_point, plugin_ref, FLOWER_STRATEGY_ADVICE)
+    cls = check_subclass(extension_point, plugin_ref, (Rule, Gossip), "a rule must define start, ask and step")
+    methods = RULE_METHODS if issubclass(cls, Rule) else GOSSIP_METHODS
+    for name, arguments in methods.items():
         try:
             inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None stands for self
         except TypeError:
-            given = inspect.signature(getattr(cls, name))
+            signature = inspect.signature(getattr(cls, name))
             raise build_mismatch_error(
-                extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
+                extension_point,
+                plugin_ref,
+                f"defines {name}{signature}, but fedsim calls it with ({', '.join(arguments)})",
             ) from None
     checked = {"ask": _wrap_ask(plugin_ref, cls), "step": _wrap_step(plugin_ref, cls)} if issubclass(cls, Rule) else {}
-    return build_plugin_config(extension_point, plugin_ref, "name", cls, methods=checked, guard=[*called, *ALWAYS])
+    return build_plugin_config(
+        extension_point, plugin_ref, "name", cls, methods=checked, guard=[*methods, *OPTIONAL_METHODS]
+    )
 
 
 def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
@@ -49,57 +53,61 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     ask = wrap_user_method(cls.ask, str(plugin_ref.text))
 
     @wraps(cls.ask)
-    def asking(self: Rule, state: Any, cohort: Cohort) -> Any:
-        found = ask(self, state, cohort)
-        if not isinstance(found, Mapping):
-            raise _build_error(plugin_ref, f"ask must return a dict of sums by name, got {type(found).__name__}")
-        for name, one in found.items():
-            if not isinstance(one, Asked):
-                kinds = "a LinearSum(coefficients) or a Dot, or else ClientRows or ClientDots"
-                raise _build_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(one)}")
-            if isinstance(one, ClientRows) and self.linear:
+    def checked_ask(self: Rule, state: Any, cohort: Cohort) -> Any:
+        result = ask(self, state, cohort)
+        if not isinstance(result, Mapping):
+            raise _build_error(plugin_ref, f"ask must return a dict of sums by name, got {type(result).__name__}")
+        for name, request in result.items():
+            if not isinstance(request, Asked):
+                kinds = "a LinearSum, Dot, ClientRows or ClientDots"
+                raise _build_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(request)}")
+            if isinstance(request, ClientRows) and self.linear:
                 raise _build_error(
                     plugin_ref, f"ask: {name!r} requests individual rows; set linear = False on the class"
                 )
-            for given in one.coefficients if one.over == "cohort" and not isinstance(one, Dot) else ():
-                if np.shape(given) != (len(cohort),):
-                    text = f"of shape {np.shape(given)} for {len(cohort)} clients; give one coefficient per client"
+            for coefficients in (
+                request.coefficients if request.over == "cohort" and not isinstance(request, Dot) else ()
+            ):
+                if np.shape(coefficients) != (len(cohort),):
+                    text = (
+                        f"of shape {np.shape(coefficients)} for {len(cohort)} clients; give one coefficient per client"
+                    )
                     raise _build_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
-            if one.reads and not self.remembers:
+            if request.reads and not self.remembers:
                 text = "the clients' previous updates; set remembers = True on the class so that clients store them"
                 raise _build_error(plugin_ref, f"ask: {name!r} uses {text}")
-        return found
+        return result
 
-    return asking
+    return checked_ask
 
 
 def _wrap_step(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
-    """Wrap a rule's `step` so that an update that cannot be added to the parameters raises an error."""
+    """Wrap a custom rule's `step` so that it raises an error if the update has the wrong shape or is not finite."""
     step = wrap_user_method(cls.step, str(plugin_ref.text))
 
     @wraps(cls.step)
-    def stepping(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
-        found = step(self, state, cohort, sums)
-        if not isinstance(found, tuple) or len(found) != 2:
-            raise _build_error(plugin_ref, f"step must return (state, update), got {_describe_value(found)}")
+    def checked_step(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
+        result = step(self, state, cohort, sums)
+        if not isinstance(result, tuple) or len(result) != 2:
+            raise _build_error(plugin_ref, f"step must return (state, update), got {_describe_value(result)}")
         # The longest sum or row has length d. Dot products have length 1, so d is unknown if there is nothing else.
-        length, shape = max((np.shape(one)[-1] for one in sums.values()), default=1), np.shape(found[1])
-        if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
+        length, shape = max((np.shape(total)[-1] for total in sums.values()), default=1), np.shape(result[1])
+        if result[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
             raise _build_error(
-                plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"
+                plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(result[1])}"
             )
-        if found[1] is not None and (bad := _count_new_non_finite(found[1], sums)):
-            raise _build_error(plugin_ref, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
-        return found
+        if result[1] is not None and (bad := _count_new_non_finite(result[1], sums)):
+            raise _build_error(plugin_ref, f"step: {bad} of {np.size(result[1])} numbers of the update are not finite")
+        return result
 
-    return stepping
+    return checked_step
 
 
 def _count_new_non_finite(update: Vector, sums: Sums) -> int:
     """Return the number of non-finite entries of an update, or 0 if the sums were already non-finite."""
     bad = np.size(update) - int(np.isfinite(update).sum())
     # If the clients diverged, the rule is not at fault.
-    return bad if bad and all(np.isfinite(one).all() for one in sums.values()) else 0
+    return bad if bad and all(np.isfinite(total).all() for total in sums.values()) else 0
 
 
 def _describe_value(value: Any) -> str:

@@ -1,8 +1,9 @@
-"""Rescale stored updates when the learning rate changes: h_i from rate lr_i is used at rate lr_t as h_i lr_t / lr_i.
+"""Rescale the clients' stored updates when the learning rate changes.
 
-A local step is the learning rate times a gradient, so delta_i / lr_i is the sum of the client's gradients at any rate.
-MIFA's Algorithm 1 and FedVARP's Algorithm 2 store that quotient. fedsim stores delta_i itself and rescales it on use.
-At a constant learning rate the factor is exactly 1.
+An update h_i that was computed at the learning rate lr_i is used at the current rate lr_t as h_i lr_t / lr_i. A local
+step is the learning rate times a gradient, so h_i / lr_i is the sum of the client's gradients at any rate. MIFA's
+Algorithm 1 and FedVARP's Algorithm 2 store that quotient. fedsim stores the update itself and rescales it on use. At a
+constant learning rate the factor is exactly 1.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ Rates = Callable[[int], float]
 
 
 def compute_rate_ratio(now: float, before: float) -> float:
-    """Return the factor that converts an update from rate `before` to rate `now`. It is 0 if only `before` is 0.
+    """Return the factor now / before that rescales an update to a new learning rate. It is 0 if only `before` is 0.
 
     >>> compute_rate_ratio(0.05, 0.1)
     0.5
@@ -35,11 +36,16 @@ def compute_rate_ratio(now: float, before: float) -> float:
 
 
 def compute_rescaling_factors(rates: Rates, written: Ids, round: int) -> Vector:
-    """Return lr_t / lr_i for each memory, given the round in which it was written. Round 0 (never) gives 1.
+    """Return the factor that rescales each client's stored update to the learning rate of the current round.
+
+    `written` holds the round in which each update was stored. A client that has stored none (round 0) gets 1.
 
     >>> compute_rescaling_factors(lambda round: 0.5**round, np.array([3, 0, 1, 2]), 3).tolist()
     [1.0, 1.0, 0.25, 0.5]
     """
-    rounds, places = np.unique(written, return_inverse=True)
-    each = [compute_rate_ratio(rates(round), rates(made)) if made else 1.0 for made in rounds.tolist()]
-    return np.array(each, np.float64)[places]
+    rounds, indices = np.unique(written, return_inverse=True)
+    ratios = [
+        compute_rate_ratio(rates(round), rates(stored_round)) if stored_round else 1.0
+        for stored_round in rounds.tolist()
+    ]
+    return np.array(ratios, np.float64)[indices]

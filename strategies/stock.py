@@ -1,6 +1,6 @@
 """Run one of Flower's built-in strategies unchanged: FedAdam, FedYogi, FedProx, Krum, Bulyan, FedMedian, QFedAvg, ...
 
-Stock strategies use Flower's standard messages: the server sends `arrays` and `config`, and a client returns `arrays`
+These strategies use Flower's standard messages: the server sends `arrays` and `config`, and a client returns `arrays`
 and `num-examples`. They need one client per node, so set `engine.nodes` to the number of clients. If only the data
 determines that number, as in a natural partition without `clients`, leave `engine.nodes` out. The participation process
 decides which nodes the strategy sees in a round. A round with fewer nodes than the strategy requires is empty. The
@@ -11,7 +11,7 @@ objective like `client.proximal_mu`. The differential privacy wrappers with clie
 clipping function. A wrapper holds another strategy, `inner`, which is FedAvg by default. FedXgbBagging and FedXgbCyclic
 are rejected, because they aggregate XGBoost trees.
 
-A stock strategy receives every client's model on the server and keeps its state internally, so it cannot be
+A Flower strategy receives every client's model on the server and keeps its state internally, so it cannot be
 checkpointed. After an interruption, `fedsim resume` repeats the run from the start, with bitwise identical results.
 """
 
@@ -43,7 +43,7 @@ USUAL_NAMES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Inner:
-    """The strategy inside a wrapper, such as those for differential privacy."""
+    """The Flower strategy inside a wrapper strategy, such as Flower's wrappers for differential privacy."""
 
     flower: str = "FedAvg"
     """Class name in `flwr.serverapp.strategy`."""
@@ -71,12 +71,12 @@ class Stock(Strategy):
 
     @staticmethod
     def suggest_usage(name: str) -> str | None:
-        """Return how to select a Flower strategy that a user asked for by its usual name, or None."""
+        """Return a hint on how to select the Flower strategy for a common name such as `krum`, or None."""
         flower = USUAL_NAMES.get(re.sub(r"[-_ ]", "", name.lower()))
         return flower and f"use Flower's implementation: {{name: stock, flower: {flower}}}"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that Flower rejects, and for `weights`, which a stock strategy ignores."""
+        """Yield (key, message) for options that Flower rejects, and for `weights`, which Flower's strategies ignore."""
         if not re.fullmatch(r"[A-Z]\w*", self.flower):
             yield "flower", f"must be the name of a class in flwr.serverapp.strategy, got '{self.flower}'"
         else:
@@ -91,7 +91,7 @@ class Stock(Strategy):
 
     @property
     def inside(self) -> Inner:
-        """The wrapped strategy, if this one is a wrapper."""
+        """The Flower strategy inside a wrapper strategy; FedAvg if the scenario names none."""
         return self.inner or Inner()
 
     @property

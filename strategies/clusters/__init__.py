@@ -1,1 +1,1 @@
-"""Clustered strategies, which keep several server models. `inside` lists the rules that can update each model."""
+"""Clustered strategies, which keep several server models and assign each client to one of them."""

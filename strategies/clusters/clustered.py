@@ -8,26 +8,29 @@ size m (as in Reptile):
 
     x_k <- x_k + m mean_{i in S, i in cluster k} delta_i
 
-m is 1 unless `step_schedule` is set. The paper decreases it linearly from 1 to 0.46. With m = 1, each cluster is
-bitwise identical to FedAvg on its clients. To evaluate personalized models, fine-tuned from the cluster's model, set
-`evaluate.personal_epochs`.
+The step size m is 1 unless `step_schedule` is set. The paper decreases it linearly from 1 to 0.46. With m = 1, each
+cluster is bitwise identical to FedAvg on its clients. To evaluate personalized models, fine-tuned from the cluster's
+model, set `evaluate.personal_epochs`.
 
-Clients are compared by the updates of one plain training pass from x, in the first round after the common phase. These
-updates do not enter any model. All clients take part, available or not: a real server would keep x until each client
-had been available once, and fedsim does not simulate that wait. Updates with more than 8192 entries are compared in a
-seeded random projection. A client that fails joins the largest cluster. If there is only one cluster, the run is
-bitwise identical to `inner` alone.
+Clients are compared by the updates of one plain training pass from the common model x, in the first round after the
+common phase. These updates do not enter any model. All clients take part, available or not: a real server would keep x
+until each client had been available once, and fedsim does not simulate that wait. Updates with more than 8192 entries
+are compared in a seeded random projection. A client that fails joins the largest cluster. If there is only one cluster,
+the run is bitwise identical to `inner` alone.
 
 Each cluster is a separate population, with its own rule state, server optimizer and correction, and weights that sum to
-1. Memories, control variates and participation estimates move with their clients. Not supported: `mimic`, `fedadmm`,
-`scaffnew`, listed probabilities, server noise, the probe and Flower's engine.
+1. Stored updates, control variates and participation estimates move with their clients. Clustering does not work with
+`mimic`, `fedadmm`, `scaffnew`, listed probabilities, server noise, the probe (the estimate of bias and variance) or
+Flower's engine.
 
 A run reports `num_clusters`, and `cluster_accuracy.k` and `cluster_loss.k` for each model k on the common test set.
 `test_accuracy` is the mean over clients of their model's accuracy. Per-client evaluation uses each client's own model.
 `params.npz` holds each model (`cluster.0.linear.weight`), the assignment (`cluster`) and the mean model over clients.
 
-State: the tree. Empty round: as in `inner`. Departures from the paper: S comes from the participation process, while
-the paper samples a fixed number of clients per cluster.
+The server keeps the cluster tree. An empty round is handled by `inner`.
+
+Departure from the paper: the participation process selects the clients, while the paper samples a fixed number of
+clients per cluster.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ from fedsim.strategies.fedavg import FedAvg
 
 @dataclass(frozen=True)
 class ClusterTree:
-    """The clustered clients (M,) and SciPy's linkage matrix (M - 1, 4). Both are empty before clustering."""
+    """The result of hierarchical clustering: the clustered clients' ids and SciPy's linkage matrix, or empty arrays."""
 
     leaves: Ids
     joined: Vector
@@ -72,7 +75,7 @@ class Clustered(ClusterRule):
     clusters: Annotated[int, Ge(1)] | None = None
     """The number of clusters. Together with `distance`, the maximum number."""
     step_schedule: AnySchedule | None = None
-    """The schedule of the step size m, which is 1 in the first round after clustering; null keeps it at 1."""
+    """The schedule of the server's step size, which is 1 in the first round after clustering; null keeps it at 1."""
     inner: AnyRule = field(default_factory=FedAvg)
     """The rule that updates each cluster's model."""
 
@@ -88,7 +91,7 @@ class Clustered(ClusterRule):
             )
 
     def pace(self, round: int) -> float:
-        """Return the step size m of a round.
+        """Return the factor on the server learning rate, which follows `step_schedule` once the clusters are formed.
 
         >>> from fedsim.optimizers.schedules.linear import Linear
         >>> rule = Clustered(after=10, clusters=2, step_schedule=Linear(rounds=2, min=0.46))
@@ -104,32 +107,34 @@ class Clustered(ClusterRule):
         return ClusterTree(np.zeros(0, np.int64), np.zeros((0, 4)))
 
     def asks(self, state: ClusterTree, cohort: Cohort) -> Question | None:
-        """Request an update from every client, once, after the common phase."""
+        """Request an update from every client in the first round after the single-model phase, to cluster them."""
         return Question("deltas") if cohort.round == self.after + 1 else None
 
     def place(self, state: ClusterTree, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[ClusterTree, Placement | None]:
         """Cluster the clients by their updates, and assign each client a model."""
-        able = np.flatnonzero(np.isfinite(told).all(axis=1))  # a client that failed has a row of NaN
-        labels, joined = self.cut(told[able])
+        succeeded = np.flatnonzero(np.isfinite(told).all(axis=1))  # a client that failed has a row of NaN
+        labels, tree = self.cut(told[succeeded])
         sizes = np.bincount(labels, minlength=1)  # argmax needs one entry, even if all clients failed
-        of = np.full(len(told), sizes.argmax())
-        of[able] = labels
+        assignment = np.full(len(told), sizes.argmax())
+        assignment[succeeded] = labels
         # Each cluster starts from the common model 0. With one cluster, None leaves the state of `inner` untouched.
-        return ClusterTree(able, joined), Placement(of, np.zeros(len(sizes), np.int64)) if len(sizes) > 1 else None
+        return ClusterTree(succeeded, tree), Placement(assignment, np.zeros(len(sizes), np.int64)) if len(
+            sizes
+        ) > 1 else None
 
     def cut(self, rows: Vector) -> tuple[Ids, Vector]:
-        """Return the zero-based cluster of each row (M, s), and SciPy's linkage matrix (M - 1, 4)."""
+        """Cluster the rows of a matrix by Ward's method. Return each row's cluster index and SciPy's linkage matrix."""
         if len(rows) < 2:
             return np.zeros(len(rows), np.int64), np.zeros((0, 4))
         from scipy.cluster.hierarchy import fcluster, linkage  # slow to import
 
         tree: Vector = linkage(rows, "ward")
         # Without a distance, start from singletons and let `clusters` decide. SciPy numbers clusters from 1.
-        found = np.arange(1, len(rows) + 1) if self.distance is None else fcluster(tree, self.distance, "distance")
-        if self.clusters is not None and found.max() > self.clusters:
-            found = fcluster(tree, self.clusters, "maxclust")
-        return found.astype(np.int64) - 1, tree
+        labels = np.arange(1, len(rows) + 1) if self.distance is None else fcluster(tree, self.distance, "distance")
+        if self.clusters is not None and labels.max() > self.clusters:
+            labels = fcluster(tree, self.clusters, "maxclust")
+        return labels.astype(np.int64) - 1, tree
 
     def tells(self, state: ClusterTree) -> Mapping[str, npt.NDArray[Any]]:
-        """Return the tree and its leaves, which the report draws as a dendrogram."""
+        """Return the hierarchical clustering of the clients, which the report draws as a dendrogram."""
         return {"cluster_tree": state.joined.ravel(), "cluster_leaves": state.leaves} if len(state.joined) else {}

@@ -11,8 +11,8 @@ that `inner` alone would use. The clusters depend on the initialization: a model
 never be trained. The paper therefore tries several initializations (`--set seed=...`). The restrictions, metrics and
 output files are the same as for `clustered`.
 
-State: each client's last choice, initially the first model. Empty round: as in `inner`. Departures from the paper:
-none. For its variant with gradient averaging, set `client.local_steps: 1`.
+The server keeps each client's last choice, which is initially the first model. An empty round is handled by `inner`.
+There are no departures from the paper. For its variant with gradient averaging, set `client.local_steps: 1`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class IFCA(ClusterRule):
     """IFCA: keep several models, and let each client train the one with the lowest loss (Ghosh et al. 2020).
 
     >>> rule, cohort = IFCA(clusters=2), Cohort(1, np.array([0, 2]))
-    >>> of, placement = rule.place(np.zeros(3, np.int64), cohort, np.array([[0.5, 0.9], [0.7, 0.2]]))
+    >>> _, placement = rule.place(np.zeros(3, np.int64), cohort, np.array([[0.5, 0.9], [0.7, 0.2]]))
     >>> placement.of.tolist()
     [0, 0, 1]
     """
@@ -61,6 +61,6 @@ class IFCA(ClusterRule):
 
     def place(self, state: Ids, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Ids, Placement | None]:
         """Assign each participant the model with the lowest loss. A NaN loss counts as the highest."""
-        of = state.copy()
-        of[cohort.clients] = np.where(np.isnan(told), np.inf, told).argmin(axis=1)  # argmin would select a NaN
-        return of, Placement(of, np.arange(self.clusters))
+        assignment = state.copy()
+        assignment[cohort.clients] = np.where(np.isnan(told), np.inf, told).argmin(axis=1)  # argmin would select a NaN
+        return assignment, Placement(assignment, np.arange(self.clusters))

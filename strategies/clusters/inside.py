@@ -11,7 +11,7 @@ from fedsim.strategies.plugin import EXTENSION_POINT
 
 
 def get_single_model_rules() -> dict[str, type[Any]]:
-    """Return the single-model strategies by name. The lookup is lazy, because the catalog imports this module.
+    """Return the built-in aggregation rules that can update one cluster's model, by name.
 
     >>> "fedstale" in get_single_model_rules()
     True
@@ -20,8 +20,9 @@ def get_single_model_rules() -> dict[str, type[Any]]:
     >>> "clustered" in get_single_model_rules()
     False
     """
-    found = import_module("fedsim.strategies").catalogue()
-    return {name: cls for name, cls in found.items() if issubclass(cls, Rule)}
+    # Import late, because the catalog of strategies imports this module.
+    classes = import_module("fedsim.strategies").catalogue()
+    return {name: cls for name, cls in classes.items() if issubclass(cls, Rule)}
 
 
 AnyRule = Annotated[Any, OneOf("name", get_single_model_rules, EXTENSION_POINT)]

@@ -1,7 +1,8 @@
 """Amplified SCAFFOLD: for periodic participation, refresh the control variates and amplify the update once per period.
 
 Crawshaw and Liu, "Federated learning under periodic client participation and heterogeneity: a new
-communication-efficient algorithm and analysis", NeurIPS 2024. With periods of P = `period` rounds and gamma = `factor`:
+communication-efficient algorithm and analysis", NeurIPS 2024. Let x be the global model, c and c_i the control variates
+of the server and of client i, and a_i the client weights. With periods of P = `period` rounds and gamma = `factor`:
 
     every local step   gradient + c - c_i
     at a period's end  x <- x + (gamma - 1)(x - x_last), with x_last the model at the end of the previous period
@@ -12,8 +13,8 @@ communication-efficient algorithm and analysis", NeurIPS 2024. With periods of P
 A client may be absent at the end of a period, so it stores two vectors: c_i, and next_i, the running mean of its
 uncorrected gradients in the period. next_i becomes c_i in the next period. P = 1 with gamma = 1 is SCAFFOLD.
 
-State: c, sum_i a_i next_i and the period's total update, float64, O(d), and each client's number of participations in
-the period, O(N). Empty round: if the round ends a period, the amplification still applies.
+The server keeps three float64 vectors: c, sum_i a_i next_i and the period's total update. It also counts each client's
+participations in the period. If an empty round ends a period, the amplification still applies.
 
 Departures from the paper: the a_i can be proportional to the number of examples. x - x_last is computed as the sum of
 the updates, before `server_lr` and any server optimizer.
@@ -22,7 +23,7 @@ the updates, before `server_lr` and any server optimizer.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -31,27 +32,32 @@ from annotated_types import Ge
 
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd, compute_mean_gradients
 
 
 @dataclass(frozen=True)
 class PeriodState:
-    """The server's state within a period.
+    """The server's state of Amplified SCAFFOLD within one period.
 
-    `mean` is c = sum_i a_i c_i, `following` is sum_i a_i next_i, and `way` is the sum of the period's updates, each
-    (d,). `visits` (N,) counts each client's participations in the period.
+    Attributes
+    ----------
+    mean : the server's control variate for this period.
+    next_mean : the server's control variate for the next period, so far.
+    period_update : the sum of the period's updates.
+    visits : each client's number of participations in the period.
     """
 
     mean: Vector
-    following: Vector
-    way: Vector
+    next_mean: Vector = field(metadata={SAVED_AS: "following"})
+    period_update: Vector = field(metadata={SAVED_AS: "way"})
     visits: npt.NDArray[np.int64]
     population: Population
 
 
 @dataclass(frozen=True, kw_only=True)
-class AmplifiedScaffold(Correction):
+class AmplifiedScaffold(Correction[PeriodState]):
     """SCAFFOLD with control variates that are refreshed once per period, and amplified updates (Crawshaw & Liu 2024).
 
     >>> rule = AmplifiedScaffold(period=2, factor=3.0)
@@ -82,7 +88,7 @@ class AmplifiedScaffold(Correction):
         return self.factor > 0.0
 
     def _get_control_variates(self, lane: Before) -> Rows:
-        """Return c_i for this period. It is refreshed at the client's first participation in the period."""
+        """Return the clients' control variates, which are refreshed at their first participation in a period."""
         # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
         return np.where(lane.numbers["visits"][:, None] == 0, lane.own["next"], lane.own["control"])
 
@@ -91,7 +97,7 @@ class AmplifiedScaffold(Correction):
         return Given(shift=lane.shared["c"] - self._get_control_variates(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Store c_i and the running mean of the uncorrected gradients in this period."""
+        """Store each client's control variate, and the running mean of its uncorrected gradients in this period."""
         control, before = self._get_control_variates(lane), lane.own["next"]
         raw = compute_mean_gradients(trained, lane.shared["c"] - control, before)
         # (C, 1) the weight of this round in the running mean
@@ -105,21 +111,21 @@ class AmplifiedScaffold(Correction):
         return PeriodState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 
     def memory_means(self, state: PeriodState) -> dict[str, Vector]:
-        """Return the next period's c, the weighted mean of the next_i."""
-        return {"next": state.following}
+        """Return the server's control variate for the next period: the mean of the clients' running mean gradients."""
+        return {"next": state.next_mean}
 
     def regrouped(self, state: PeriodState, audit: Callable[[str, Vector], Vector]) -> PeriodState:
-        """Recompute c from the current c_i after clients have moved between clusters."""
-        weights, came = state.population.weights, state.visits > 0
+        """Recompute the server's control variate from those of the clients, after clients moved between clusters."""
+        weights, participated = state.population.weights, state.visits > 0
         # As in `_get_control_variates`, a client that has not participated in this period has its c_i in `next`.
-        return replace(state, mean=audit("control", weights * came) + audit("next", weights * ~came))
+        return replace(state, mean=audit("control", weights * participated) + audit("next", weights * ~participated))
 
     def order(self, state: PeriodState, cohort: Cohort) -> Order:
-        """Send c and each client's number of participations in this period."""
+        """Send the server's control variate, and each client's number of participations in this period."""
         return Order({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
 
     def ask(self, state: PeriodState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the change of the next period's c: sum_S a_i (next_i+ - next_i)."""
+        """Request the weighted sum of the changes in the participants' control variates for the next period."""
         weights = state.population.weights[cohort.clients]
         # c must be the mean of the memories as they are stored, after rounding.
         return {"gain": LinearSum(weights, -weights, stored=True, of="next")}
@@ -127,14 +133,16 @@ class AmplifiedScaffold(Correction):
     def step(
         self, state: PeriodState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[PeriodState, Vector | None]:
-        """At the end of a period, amplify the update and refresh c."""
-        visits, following = state.visits.copy(), state.following + sums["gain"]
+        """At the end of a period, amplify the period's total update and refresh the server's control variate."""
+        visits, next_mean = state.visits.copy(), state.next_mean + sums["gain"]
         visits[cohort.clients] += 1
-        way = state.way if update is None else state.way + update  # excludes the amplification itself
+        period_update = (
+            state.period_update if update is None else state.period_update + update
+        )  # excludes the amplification itself
         if cohort.round % self.period:
-            return replace(state, following=following, way=way, visits=visits), update
-        if self.factor != 1.0 and (update is not None or way.any()):
+            return replace(state, next_mean=next_mean, period_update=period_update, visits=visits), update
+        if self.factor != 1.0 and (update is not None or period_update.any()):
             # A period can end in an empty round. If nothing moved in the whole period, there is no update.
-            update = (0.0 if update is None else update) + (self.factor - 1.0) * way
-        zero = np.zeros_like(way)
-        return PeriodState(following, following, zero, np.zeros_like(visits), state.population), update
+            update = (0.0 if update is None else update) + (self.factor - 1.0) * period_update
+        zero = np.zeros_like(period_update)
+        return PeriodState(next_mean, next_mean, zero, np.zeros_like(visits), state.population), update

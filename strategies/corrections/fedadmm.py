@@ -11,8 +11,8 @@ last local model, which is the initial model until the client first participates
 With `fedavg` and `normalise: participants`, the update is the paper's mean of the messages, and `server_lr` is its eta.
 A client stores y_i and u_i = w_i + y_i / rho. The message is the change of u_i.
 
-State: the initial model, O(d), and which clients have participated, O(N). Empty round: the correction adds nothing. If
-the rule produces no update, the model does not change.
+The server keeps the initial model, and records which clients have participated. In an empty round, the correction adds
+nothing. If the rule produces no update, the model does not change.
 
 Departures from the paper: local training starts at x and takes the steps set in `client:`. The mean can be weighted by
 the number of examples, and any rule can replace FedAvg.
@@ -35,7 +35,7 @@ from fedsim.core.sums import LinearSum, Sums, Vector
 
 @dataclass(frozen=True)
 class FedAdmmState:
-    """The initial model (d,), and which clients have participated (N,). For the others, u_i is the initial model."""
+    """FedADMM's server state: the initial model, and which clients have participated so far."""
 
     first: Vector
     seen: npt.NDArray[np.bool_]
@@ -43,7 +43,7 @@ class FedAdmmState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedADMM(Correction):
+class FedADMM(Correction[FedAdmmState]):
     """FedADMM: clients send the combined change of their primal and dual variables (Gong, Li & Freris 2022).
 
     >>> rule = FedADMM(rho=2.0)
@@ -66,16 +66,16 @@ class FedADMM(Correction):
     """The strength of the proximal term, and the step size of the dual variable."""
 
     def begin(self, lane: Before) -> Given:
-        """Add the client's dual variable y_i to the gradients. `order` sets the proximal term."""
+        """Add each client's dual variable to its gradients."""
         return Given(shift=lane.own["dual"])
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Store the client's new dual variable y_i, and its new augmented model u_i = w_i + y_i / rho."""
+        """Store each client's new dual variable, and its augmented model: local model + dual variable / rho."""
         dual = lane.own["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
     def known(self, lane: Before) -> Mapping[str, Rows]:
-        """Return the reference vectors for compression. For a new client's u_i, the reference is the global model."""
+        """Return the vectors against which uploads are compressed. For a new client, that is the global model."""
         return {**lane.own, "augmented": np.where(lane.seen[:, None], lane.own["augmented"], lane.params)}
 
     def start(self, params: Parameters, population: Population) -> FedAdmmState:
@@ -83,23 +83,23 @@ class FedADMM(Correction):
         return FedAdmmState(params.astype(np.float64), np.zeros(population.num_clients, bool), population)
 
     def order(self, state: FedAdmmState, cohort: Cohort) -> Order:
-        """Have the clients add rho (w - x) to every gradient."""
+        """Tell the clients to add the proximal term rho * (local model - global model) to every gradient."""
         return Order(pull=self.rho)
 
     def ask(self, state: FedAdmmState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sums of the changes of the clients' augmented models u_i, and of their updates."""
+        """Request the weighted sums of the changes in the clients' augmented models, and of their plain updates."""
         weights = state.population.weights[cohort.clients]
         return {"augmented": LinearSum(weights, -weights, stored=True, of="augmented"), "moved": LinearSum(weights)}
 
     def step(
         self, state: FedAdmmState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[FedAdmmState, Vector | None]:
-        """Add the weighted mean of (message - delta_i) to the update."""
+        """Adjust the aggregated update, so that it averages the changes in the clients' augmented models."""
         if len(cohort) == 0:  # the total weight would be 0
             return state, update
         weights, new = state.population.weights[cohort.clients], ~state.seen[cohort.clients]
         # A new client's stored u_i is 0 but should be the initial model, so the server subtracts that model.
-        beyond = sums["augmented"] - weights[new].sum() * state.first - sums["moved"]
+        adjustment = sums["augmented"] - weights[new].sum() * state.first - sums["moved"]
         seen = state.seen.copy()
         seen[cohort.clients] = True
-        return replace(state, seen=seen), None if update is None else update + beyond / weights.sum()
+        return replace(state, seen=seen), None if update is None else update + adjustment / weights.sum()

@@ -1,7 +1,7 @@
 """FedDyn: dynamic regularization, with a linear and a proximal term that align the clients' optima with the global one.
 
 Acar et al., "Federated learning based on dynamic regularization", ICLR 2021, arXiv 2111.04263, Algorithm 1. Let l_i be
-the gradient that client i stores, x the global model, and a_i = `weights` (1/N in the paper):
+the gradient that client i stores, x the global model, w the local model, and a_i the client weights (1/N in the paper):
 
     every local step   gradient - l_i + alpha (w - x)
     then               l_i <- l_i - alpha delta_i
@@ -9,9 +9,9 @@ the gradient that client i stores, x the global model, and a_i = `weights` (1/N 
 
 With `fedavg` and `normalise: participants`, this is the paper's x = mean_S(local models) - h / alpha.
 
-State: h, float64, O(d). The hosts store the l_i (N x d). Empty round: x, h and the l_i do not change under any rule,
-because repeating the step -h / alpha would diverge. If there are participants but the rule produces no update yet, h is
-updated and x is not.
+The server keeps h in float64, and the workers store one l_i per client. In an empty round, x, h and the l_i do not
+change under any rule, because repeating the step -h / alpha would diverge. If there are participants but the rule
+produces no update yet, h is updated and x is not.
 
 Departures from the paper: the local objective is minimized approximately, with the steps set in `client:`. The a_i can
 be proportional to the number of examples, and any rule can replace FedAvg.
@@ -38,14 +38,14 @@ from fedsim.core.sums import LOST, LinearSum, Sums, Vector
 
 @dataclass(frozen=True)
 class FedDynState:
-    """FedDyn's server state h (d,): -alpha times the sum of the weighted client updates of all rounds."""
+    """FedDyn's server state h: -alpha times the sum of the weighted client updates of all rounds so far."""
 
     h: Vector
     population: Population
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedDyn(Correction):
+class FedDyn(Correction[FedDynState]):
     """FedDyn: regularize each client dynamically, so that local and global optima align (Acar et al. 2021).
 
     >>> rule = FedDyn(alpha=2.0)
@@ -68,15 +68,15 @@ class FedDyn(Correction):
         return self.alpha > 0.0
 
     def begin(self, lane: Before) -> Given:
-        """Subtract the client's stored gradient l_i from every gradient. `order` sets the proximal term."""
+        """Subtract each client's stored gradient from its gradients, which is FedDyn's linear regularization term."""
         return Given(shift=-lane.own["gradient"])
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Update the client's stored gradient: l_i <- l_i - alpha delta_i."""
+        """Update each client's stored gradient by subtracting alpha times its model update."""
         return {"gradient": lane.own["gradient"] - self.alpha * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> FedDynState:
-        """Start with the server state h = 0."""
+        """Return FedDyn's initial server state, a vector of zeros."""
         return FedDynState(np.zeros(len(params)), population)
 
     def memory_means(self, state: FedDynState) -> dict[str, Vector]:
@@ -84,18 +84,18 @@ class FedDyn(Correction):
         return {"gradient": state.h}
 
     def order(self, state: FedDynState, cohort: Cohort) -> Order:
-        """Have the clients add alpha (w - x) to every gradient."""
+        """Tell the clients to add the proximal term alpha * (local model - global model) to every gradient."""
         return Order(pull=self.alpha)
 
     def ask(self, state: FedDynState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i delta_i, and the rounding error from storing the l_i."""
+        """Request the weighted sum of the clients' updates, and the rounding error of their stored gradients."""
         weights = state.population.weights[cohort.clients]
         return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{LOST}gradient")}
 
     def step(
         self, state: FedDynState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[FedDynState, Vector | None]:
-        """Update h, and subtract h / alpha from the update."""
+        """Update FedDyn's server state h with this round's client updates, and subtract h / alpha from the update."""
         if self.alpha == 0.0:  # h / alpha would be 0 / 0
             return state, update
         if len(cohort) == 0:

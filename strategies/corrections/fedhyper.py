@@ -22,9 +22,9 @@ from s_1 = b_t, and the authors' rule multiplies b_t. All factors apply on top o
 optimizer. The paper's FedHyper-G is `server_optimizer: {kind: fedhyper}`. It can be combined with SL and CL, and v_t is
 the update before it.
 
-State: b and v_{t-1}, float64, (d,). Clients store nothing. The server sends one number for SL, and v_{t-1} for CL
-(except under the additive rule with e = 0). Empty round, or a round without an update: b does not change, and the next
-inner product uses the most recent update.
+The server keeps b, and v_{t-1} as a float64 vector. Clients store nothing. The server sends one number for SL, and
+v_{t-1} for CL (except under the additive rule with e = 0). In an empty round or a round without an update, b does not
+change, and the next inner product uses the most recent update.
 
 Departures from the authors' code: that code does not update s after the first batch of any epoch, and fedsim skips only
 the first step of the round. For SL, it sums the inner products without clipping, and then clips the learning rate
@@ -51,18 +51,18 @@ AUTHORS_BOUND = 10.0
 
 @dataclass(frozen=True)
 class StartingRate:
-    """The learning rate factor and the previous update (d,). The update starts as zeros, so the factor starts at 1."""
+    """FedHyper's factor on the clients' learning rate, and the previous aggregated update (at first zeros)."""
 
     rate: float
     last: Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedHyper(Correction):
+class FedHyper(Correction[StartingRate]):
     """FedHyper: raise the clients' learning rate while successive updates agree (Wang et al. 2024).
 
-    >>> rule, nobody = FedHyper(bound=3.0), Population(np.ones(1, np.int64), np.ones(1))
-    >>> state, cohort = rule.start(np.zeros(1, np.float32), nobody), Cohort(1, np.array([0]))
+    >>> rule, population = FedHyper(bound=3.0), Population(np.ones(1, np.int64), np.ones(1))
+    >>> state, cohort = rule.start(np.zeros(1, np.float32), population), Cohort(1, np.array([0]))
     >>> state, _ = rule.step(state, cohort, {}, np.array([2.0]))
     >>> state, update = rule.step(state, cohort, {}, np.array([0.5]))
     >>> rule.order(state, cohort).rate, update.tolist()
@@ -86,7 +86,7 @@ class FedHyper(Correction):
                 yield key, "only applies to the per-step scheduler; set form: cl or form: both"
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Reject stored updates that are rescaled by the learning rate, because the rescaling ignores the factor."""
+        """Reject `memory.of: gradient`, because its rescaling of stored updates ignores FedHyper's learning rate."""
         if setting.rule.remembers and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (
                 "the value `gradient` rescales stored updates by client.schedule only, but fedhyper also changes the "
@@ -96,11 +96,11 @@ class FedHyper(Correction):
 
     @property
     def idle(self) -> bool:
-        """Whether the client-side hooks can be skipped."""
-        return self.form == "sl"  # the order carries the factor, so kernels can keep their fast plain step
+        """Whether the learning rate adapts only between rounds, so that the client hooks can be skipped."""
+        return self.form == "sl"  # The server sends the factor, so clients can use the fast default training step.
 
     def begin(self, lane: Before) -> Given:
-        """Turn on the per-step scheduler."""
+        """Make the clients adapt their learning rate after every local step."""
         if self.step_rule == "additive":
             return Given(pace=Pace(self.bound, self._epsilon, lane.shared.get("last")))
         size = float(lane.numbers["cohort size"].max(initial=1.0))  # the same for every client
@@ -113,7 +113,7 @@ class FedHyper(Correction):
         return 0.2 if self.step_rule == "additive" else 0.1
 
     def start(self, params: Parameters, population: Population) -> StartingRate:
-        """Start with a factor of 1."""
+        """Return the initial state, with a learning rate factor of 1 and no previous update."""
         return StartingRate(1.0, np.zeros(len(params)))
 
     def order(self, state: StartingRate, cohort: Cohort) -> Order:
@@ -132,6 +132,6 @@ class FedHyper(Correction):
             return state, update
         if self.form == "cl":
             return StartingRate(state.rate, update), update  # CL only needs v_{t-1}
-        agreement = np.sum(update * state.last)  # not @, whose bits depend on the number of threads
+        agreement = np.sum(update * state.last)  # not @, whose rounding depends on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
         return StartingRate(rate, update), update

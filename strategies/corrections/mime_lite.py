@@ -1,7 +1,8 @@
 """MimeLite: clients apply the server's momentum in every local step, and keep that momentum fixed.
 
 Karimireddy et al., "Breaking the centralized barrier for cross-device federated learning" (Mime), NeurIPS 2021, arXiv
-2008.03606, Algorithm 1, MimeLite with SGD and momentum:
+2008.03606, Algorithm 1, MimeLite with SGD and momentum. Let w be the local model, m the server's momentum and f_i the
+loss of client i:
 
     every local step   w <- w - lr ((1 - beta) gradient + beta m)
     on the server      m <- (1 - beta) (mean over S of the gradient of f_i at x, weighted by a_i) + beta m
@@ -11,8 +12,9 @@ extra pass over the examples and a second uploaded vector. fedsim implements the
 beta) lr, and adds beta / (1 - beta) m to the gradient. The rule updates the model. The paper's rule is `fedavg` with
 `normalise: participants`.
 
-State: m, float64, O(d). Clients store nothing. Empty round: m does not change. Departures from the paper: clients
-receive m rounded to float32.
+The server keeps the momentum m in float64, and clients store nothing. In an empty round, m does not change.
+
+Departure from the paper: clients receive m rounded to float32.
 """
 
 from __future__ import annotations
@@ -32,14 +34,14 @@ from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd
 
 @dataclass(frozen=True)
 class Momentum:
-    """The server's momentum m, (d,)."""
+    """MimeLite's server state: the momentum that clients apply in every local step."""
 
     mean: Vector
     population: Population
 
 
 @dataclass(frozen=True, kw_only=True)
-class MimeLite(Correction):
+class MimeLite(Correction[Momentum]):
     """MimeLite: apply the server's fixed momentum in every local step (Karimireddy et al. 2021).
 
     >>> rule = MimeLite(beta=0.5)
@@ -56,7 +58,7 @@ class MimeLite(Correction):
     """The weight of the server's momentum in each local step; 0 turns the correction off."""
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Require SGD, because an adaptive optimizer would cancel the factor 1 - beta."""
+        """Require SGD, because an adaptive optimizer would undo MimeLite's scaling of the gradient by 1 - beta."""
         yield from check_optimizer_is_sgd(setting, self.name, "adds the server's momentum to SGD steps")
 
     def begin(self, lane: Before) -> Given:
@@ -66,7 +68,7 @@ class MimeLite(Correction):
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Return the full-batch gradient at the global model, which the client sends to the server."""
-        assert lane.gradient is not None, "`gradients` makes clients compute the full gradient"
+        assert lane.gradient is not None, "the full-batch gradient was requested but not computed"
         return {"gradient": lane.gradient}
 
     def start(self, params: Parameters, population: Population) -> Momentum:

@@ -6,7 +6,7 @@ from fedsim.core.contracts import Correction
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-CALLED = (
+WRAPPED_METHODS = (
     "begin",
     "remember",
     "start",
@@ -24,8 +24,8 @@ CALLED = (
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's correction class and return its config class for `correction: {name: ...}`."""
-    cls = check_subclass(extension_point, plugin_ref, Correction, "a correction has start and step")
-    return build_plugin_config(extension_point, plugin_ref, "name", cls, guard=CALLED)
+    cls = check_subclass(extension_point, plugin_ref, Correction, "a correction must define start and step")
+    return build_plugin_config(extension_point, plugin_ref, "name", cls, guard=WRAPPED_METHODS)
 
 
 EXTENSION_POINT = ExtensionPoint(

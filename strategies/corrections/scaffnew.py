@@ -14,15 +14,15 @@ mean as the global model in every round, but counts traffic only in communicatio
 It receives x in the round after a communication, and updates c_i then. The run's seed and the round determine whether
 the clients communicate.
 
-State: whether the clients communicated in the last round. Departures from the paper: none. With mini-batches, this is
-the paper's stochastic variant.
+The server only records whether the clients communicated in the last round. There are no departures from the paper. With
+mini-batches, this is the paper's stochastic variant.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal
+from dataclasses import dataclass, field
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Gt, Le
@@ -30,19 +30,20 @@ from annotated_types import Gt, Le
 from fedsim.core import rng
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import Sums, Vector
 
 
 @dataclass(frozen=True)
 class ScaffnewState:
-    """Whether the clients communicated in the last round, so that all of them start from the global model."""
+    """Scaffnew's server state: whether the clients averaged their models in the last round."""
 
-    met: bool
+    communicated: bool = field(metadata={SAVED_AS: "met"})
     population: Population
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scaffnew(Correction):
+class Scaffnew(Correction[ScaffnewState]):
     """Scaffnew: take local steps with control variates, and average with probability p (Mishchenko et al. 2022).
 
     >>> lane = Before(2, np.array([1.67]), {"control": np.zeros((1, 1)), "local": np.array([[0.81]])},
@@ -60,7 +61,7 @@ class Scaffnew(Correction):
     """p, the probability that the models are averaged after a step."""
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Require one plain SGD step per round, and float32 memories for the clients' own models."""
+        """Require one plain SGD step per round, and float32 storage for the clients' own models."""
         work = setting.client
         if work.local_steps != 1:
             yield (
@@ -73,7 +74,7 @@ class Scaffnew(Correction):
             yield "memory.dtype", f"scaffnew stores the clients' models and needs float32, got {setting.memory.dtype}"
 
     def _get_control_variates(self, lane: Before) -> Rows:
-        """Return c_i, updated if the clients communicated in the last round."""
+        """Return the clients' control variates, updated if the models were averaged in the last round."""
         # The scale is p / lr. With a learning rate of 0 no client has moved, so c_i does not change.
         control, scale = lane.own["control"], self.probability / lane.rate if lane.rate else 0.0
         renewed = lane.seen & (lane.numbers["met"] > 0)  # one round late, because the client only now receives x
@@ -81,10 +82,10 @@ class Scaffnew(Correction):
         return np.where(renewed[:, None], control + scale * (lane.params - lane.own["local"]), control)
 
     def begin(self, lane: Before) -> Given:
-        """Subtract the control variate from the gradients. Start from the local model unless just averaged."""
-        alone = lane.seen & (lane.numbers["met"] == 0)
+        """Subtract the control variate from the gradients. Clients start from their own model unless just averaged."""
+        starts_locally = lane.seen & (lane.numbers["met"] == 0)
         # Use None rather than one copy of x per client, because lanes with a common start can be batched together.
-        start = np.where(alone[:, None], lane.own["local"], lane.params) if alone.any() else None
+        start = np.where(starts_locally[:, None], lane.own["local"], lane.params) if starts_locally.any() else None
         return Given(shift=-self._get_control_variates(lane), start=start)
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
@@ -100,13 +101,13 @@ class Scaffnew(Correction):
         return bool(rng.uniforms(rng.digest(state.population.seed, "scaffnew", round), 0) < self.probability)
 
     def order(self, state: ScaffnewState, cohort: Cohort) -> Order:
-        """Send whether the clients have just communicated, and mark rounds without communication as silent."""
-        met: Any = np.full(len(cohort), float(state.met))
-        # In a silent round, the sums are computed only for evaluation.
-        return Order(numbers={"met": met}, silent=not self._communicates(state, cohort.round))
+        """Tell the clients whether their models were just averaged, and whether this round skips communication."""
+        communicated = np.full(len(cohort), float(state.communicated))
+        # In a round without communication, the sums are computed only for evaluation.
+        return Order(numbers={"met": communicated}, silent=not self._communicates(state, cohort.round))
 
     def step(
         self, state: ScaffnewState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ScaffnewState, Vector | None]:
-        """Record whether the clients communicated. The rule has already computed the mean."""
+        """Record whether the clients communicated in this round, and return the aggregated update unchanged."""
         return ScaffnewState(self._communicates(state, cohort.round), state.population), update

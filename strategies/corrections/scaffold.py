@@ -1,20 +1,20 @@
 """SCAFFOLD: correct client drift with control variates, which estimate the local and the global gradient.
 
 Karimireddy et al., "SCAFFOLD: stochastic controlled averaging for federated learning", ICML 2020, arXiv 1910.06378,
-Algorithm 1 with option II. Let c_i be the client's control variate, c the server's, K_i the number of local steps and
-a_i = `weights`:
+Algorithm 1 with option II. Let c_i be the client's control variate, c the server's, delta_i the client's update after
+K_i local steps, and a_i its weight:
 
     every local step   gradient + c - c_i
-    then               c_i+ = c_i - c - delta_i / way_i            with way_i = K_i lr
-    on the server      c <- c + sum_S a_i (c_i+ - c_i)              so that c = sum_i a_i c_i after every round
+    then               c_i+ = c_i - c - delta_i / (K_i lr)
+    on the server      c <- c + sum_S a_i (c_i+ - c_i),   so that c = sum_i a_i c_i after every round
 
-The rule updates the model. The paper's rule is `fedavg` with `normalise: participants` and `server_lr`. With `strength`
-s, clients add s (c - c_i) to their gradients, and subtract the same term when they compute c_i+. With client momentum,
-way_i is the distance that K_i steps move under a constant gradient of 1. A client that took no step, or had a learning
-rate of 0, keeps its c_i.
+The aggregation rule updates the model. The paper's rule is `fedavg` with `normalise: participants` and `server_lr`.
+With `strength` s, clients add s (c - c_i) to their gradients, and subtract the same term when they compute c_i+. With
+client momentum, K_i lr is replaced by the distance that K_i steps move under a constant gradient of 1. A client that
+took no step, or had a learning rate of 0, keeps its c_i.
 
-State: c, float64, O(d). The hosts store the c_i (N x d). Each participant downloads and uploads a second vector. Empty
-round: c does not change.
+The server keeps c in float64, and the workers store one c_i per client. Each participant downloads and uploads a second
+vector. In an empty round, c does not change.
 
 Departures from the paper: the a_i can be proportional to the number of examples instead of 1/N. Clients receive c
 rounded to float32.
@@ -43,7 +43,7 @@ class ScaffoldState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scaffold(Correction):
+class Scaffold(Correction[ScaffoldState]):
     """SCAFFOLD: correct client drift with control variates (Karimireddy et al. 2020).
 
     >>> lane = Before(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
@@ -97,7 +97,7 @@ class Scaffold(Correction):
     def ask(self, state: ScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the changes of the participants' control variates."""
         weights = state.population.weights[cohort.clients]
-        # c must sum the c_i as they are stored, after rounding, or it drifts away from their mean.
+        # The server's c must sum the c_i as they are stored, after rounding, or it drifts away from their mean.
         return {"gain": LinearSum(weights, -weights, stored=True, of="control")}
 
     def step(
@@ -108,24 +108,23 @@ class Scaffold(Correction):
 
 
 def check_optimizer_is_sgd(
-    setting: Setting, name: str, does: str = "computes gradients from the SGD update, as delta / (K lr)"
+    setting: Setting, name: str, reason: str = "computes gradients from the SGD update, as delta / (K lr)"
 ) -> Iterator[tuple[str, str]]:
-    """Yield an error unless the client optimizer is SGD. `does` says why the method `name` needs SGD."""
+    """Yield an error unless the client optimizer is SGD. `reason` says why the correction `name` needs SGD."""
     if setting.client.optimizer != "sgd":
-        yield "client.optimizer", f"{name} {does}, so it needs sgd; got {setting.client.optimizer}"
+        yield "client.optimizer", f"{name} {reason}, so it needs sgd; got {setting.client.optimizer}"
 
 
 def compute_mean_gradients(trained: Trained, shift: Rows, otherwise: Rows) -> Rows:
-    """Return each client's mean gradient over its local steps, without the correction: -delta / way - shift.
+    """Recover each client's mean gradient over its local steps from its update, without the drift correction.
 
-    `way` is the effective step size of the round (see `Trained`), and `shift` is the correction.
-
-    Clients that took no step, or had a learning rate of 0, get their row of `otherwise` (C, d).
+    The result (C, d) is -delta / effective_lr - shift, where `shift` is the correction that was added to the gradients.
+    Clients that took no step, or had a learning rate of 0, get their row of `otherwise`.
     """
-    way: Any = trained.way[:, None]
-    moved = way > 0  # (C, 1); a client that did not move reveals no gradient
-    everybody = moved.all()
-    inverse = -1.0 / way if everybody else np.divide(-1.0, way, out=np.zeros(way.shape), where=moved)
-    found: Rows = trained.delta * inverse.astype(trained.delta.dtype)  # a float64 factor would double the memory
-    found -= shift
-    return found if everybody else np.where(moved, found, otherwise)
+    lr: Any = trained.way[:, None]
+    moved = lr > 0  # (C, 1); a client that did not move reveals no gradient
+    all_moved = moved.all()
+    inverse = -1.0 / lr if all_moved else np.divide(-1.0, lr, out=np.zeros(lr.shape), where=moved)
+    gradients: Rows = trained.delta * inverse.astype(trained.delta.dtype)  # a float64 factor would double the memory
+    gradients -= shift
+    return gradients if all_moved else np.where(moved, gradients, otherwise)

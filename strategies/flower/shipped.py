@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from flwr.serverapp import strategy as shipped
+from flwr.serverapp import strategy as flower_strategies
 from flwr.serverapp.strategy import Strategy as FlowerStrategy
 
 ALONE: Mapping[str, Any] = {
@@ -17,13 +17,15 @@ ALONE: Mapping[str, Any] = {
     "min_train_nodes": 1,
     "min_available_nodes": 1,
 }
-"""Default options that make a stock strategy train on all available clients."""
-TREES = "aggregates XGBoost trees, but fedsim's clients send the parameters of a model trained by gradient descent"
-WITHOUT_MEANING: Mapping[str, str] = {"FedXgbBagging": TREES, "FedXgbCyclic": TREES}
+"""Default options that make a Flower strategy train on all available clients."""
+XGBOOST_REASON = (
+    "aggregates XGBoost trees, but fedsim's clients send the parameters of a model trained by gradient descent"
+)
+UNSUPPORTED: Mapping[str, str] = {"FedXgbBagging": XGBOOST_REASON, "FedXgbCyclic": XGBOOST_REASON}
 """Flower strategies that fedsim cannot run, with the reason."""
 INNER = "strategy"
 """The constructor argument through which a wrapper receives its inner strategy."""
-FUNCTIONS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "selection_rule", "accountant")
+OBJECT_ARGUMENTS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "selection_rule", "accountant")
 """Constructor arguments that take Python objects, which a scenario cannot provide."""
 
 
@@ -32,33 +34,33 @@ class FlowerStrategyChoice(Protocol):
 
     @property
     def flower(self) -> str:
-        """The class name in `flwr.serverapp.strategy`."""
+        """The name of the strategy's class in `flwr.serverapp.strategy`."""
 
     @property
     def options(self) -> Mapping[str, Any]:
-        """The keyword arguments of that class."""
+        """The keyword arguments for the Flower strategy's constructor."""
 
 
 class StockConfig(FlowerStrategyChoice, Protocol):
-    """A selection that may wrap another strategy. `fedsim.strategies.stock.Stock` implements this."""
+    """The config of a Flower strategy that may wrap another one, as the differential privacy wrappers do."""
 
     @property
     def inner(self) -> FlowerStrategyChoice | None:
-        """The wrapped strategy, if the scenario names one."""
+        """The Flower strategy inside a wrapper strategy, if the scenario names one."""
 
     @property
     def inside(self) -> FlowerStrategyChoice:
-        """The wrapped strategy, or the default if the scenario names none."""
+        """The Flower strategy inside a wrapper strategy; FedAvg if the scenario names none."""
 
 
 def list_strategy_names() -> list[str]:
     """Return the names of Flower's built-in strategies."""
-    return sorted(name for name in shipped.__all__ if name not in ("Strategy", "Result"))
+    return sorted(name for name in flower_strategies.__all__ if name not in ("Strategy", "Result"))
 
 
 def _get_strategy_class(name: str) -> type[FlowerStrategy]:
-    found: type[FlowerStrategy] = getattr(shipped, name)
-    return found
+    cls: type[FlowerStrategy] = getattr(flower_strategies, name)
+    return cls
 
 
 def _get_constructor_parameters(name: str) -> Mapping[str, inspect.Parameter]:
@@ -66,7 +68,7 @@ def _get_constructor_parameters(name: str) -> Mapping[str, inspect.Parameter]:
 
 
 def is_wrapper(name: str) -> bool:
-    """Return whether a strategy is a wrapper around another one."""
+    """Return whether a Flower strategy wraps another one, as those for differential privacy do."""
     return INNER in _get_constructor_parameters(name)
 
 
@@ -80,55 +82,55 @@ def build_strategy(config: StockConfig) -> FlowerStrategy:
 
 
 def _construct(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
-    alone = {key: value for key, value in ALONE.items() if key in _get_constructor_parameters(name)}
-    return _get_strategy_class(name)(**{**alone, **options})
+    defaults = {key: value for key, value in ALONE.items() if key in _get_constructor_parameters(name)}
+    return _get_strategy_class(name)(**{**defaults, **options})
 
 
 def check_selection(config: StockConfig) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
-    found = list(_check_options("", config.flower, config.options))
-    known = not any(key == "flower" for key, _ in found)
+    problems = list(_check_options("", config.flower, config.options))
+    known = not any(key == "flower" for key, _ in problems)
     wrapper = known and is_wrapper(config.flower)
     if wrapper:
         inner = config.inside
-        found += _check_options("inner.", inner.flower, inner.options)
+        problems += _check_options("inner.", inner.flower, inner.options)
         if inner.flower in list_strategy_names() and is_wrapper(inner.flower):
-            found.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))
+            problems.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))
     elif known and config.inner is not None:
         wrappers = ", ".join(name for name in list_strategy_names() if is_wrapper(name))
-        found.append(("inner", f"{config.flower} does not wrap another strategy; the wrappers are {wrappers}"))
-    if not found:
+        problems.append(("inner", f"{config.flower} does not wrap another strategy; the wrappers are {wrappers}"))
+    if not problems:
         try:
             build_strategy(config)  # only the constructor knows which values are valid
         except (TypeError, ValueError) as error:
             # Flower's messages span several lines, but a problem is one line.
-            found.append(("options", f"{config.flower} rejects these options: {' '.join(str(error).split())}"))
-    yield from found
+            problems.append(("options", f"{config.flower} rejects these options: {' '.join(str(error).split())}"))
+    yield from problems
 
 
-def _check_options(place: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    if name in WITHOUT_MEANING:
-        able = ", ".join(other for other in list_strategy_names() if other not in WITHOUT_MEANING)
-        yield f"{place}flower", f"{name} {WITHOUT_MEANING[name]}; use one of {able}"
+def _check_options(prefix: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    if name in UNSUPPORTED:
+        supported = ", ".join(other for other in list_strategy_names() if other not in UNSUPPORTED)
+        yield f"{prefix}flower", f"{name} {UNSUPPORTED[name]}; use one of {supported}"
         return
     if name not in list_strategy_names():
-        yield f"{place}flower", f"Flower has no strategy '{name}'; it has {', '.join(list_strategy_names())}"
+        yield f"{prefix}flower", f"Flower has no strategy '{name}'; it has {', '.join(list_strategy_names())}"
         return
     parameters = {
-        key: value for key, value in _get_constructor_parameters(name).items() if key not in (INNER, *FUNCTIONS)
+        key: value for key, value in _get_constructor_parameters(name).items() if key not in (INNER, *OBJECT_ARGUMENTS)
     }
     for key, value in options.items():
         if key == INNER:
-            yield f"{place}options", f"{name} takes its inner strategy as `inner: {{flower: ...}}`, not as an option"
-        elif key in FUNCTIONS and key in _get_constructor_parameters(name):
-            yield f"{place}options", f"{name} takes a Python object for {key}, which a scenario cannot hold; remove it"
+            yield f"{prefix}options", f"{name} takes its inner strategy as `inner: {{flower: ...}}`, not as an option"
+        elif key in OBJECT_ARGUMENTS and key in _get_constructor_parameters(name):
+            yield f"{prefix}options", f"{name} takes a Python object for {key}, which a scenario cannot hold; remove it"
         elif key not in parameters:
-            yield f"{place}options", f"{name} has no option '{key}'; it takes {', '.join(parameters)}"
+            yield f"{prefix}options", f"{name} has no option '{key}'; it takes {', '.join(parameters)}"
         elif isinstance(value, str) != isinstance(parameters[key].default, str):
-            yield f"{place}options", f"{name}: {key} must be a {_infer_option_type(parameters[key])}, got {value!r}"
+            yield f"{prefix}options", f"{name}: {key} must be a {_infer_option_type(parameters[key])}, got {value!r}"
     missing = [key for key, known in parameters.items() if known.default is known.empty and key not in options]
     if missing:
-        yield f"{place}options", f"{name} requires these options: {', '.join(missing)}"
+        yield f"{prefix}options", f"{name} requires these options: {', '.join(missing)}"
 
 
 def _infer_option_type(parameter: inspect.Parameter) -> str:

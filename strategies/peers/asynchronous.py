@@ -22,20 +22,20 @@ Ticks = Annotated[int, Ge(0)]
 
 @dataclass(frozen=True, kw_only=True)
 class Constant:
-    """Every message has the same delay."""
+    """A gossip message delay that is the same for every message."""
 
     kind: Literal["constant"] = "constant"
     ticks: Ticks = 0
     """The delay in ticks. With 0, a message arrives in the tick in which it was sent."""
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
-        """Return the delays (K,) of the messages of a round."""
+        """Return the delay in ticks of each gossip message, which is the same for all."""
         return np.full(len(senders), self.ticks, np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
 class UniformWait:
-    """Each message's delay is drawn uniformly from a range."""
+    """A gossip message delay that is drawn uniformly from a range, separately for each message."""
 
     kind: Literal["uniform"] = "uniform"
     low: Ticks = 0
@@ -44,19 +44,19 @@ class UniformWait:
     """Longest delay in ticks."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for an empty range."""
+        """Check that the shortest delay is not larger than the longest."""
         if self.low > self.high:
             yield "high", f"must be at least low ({self.low}), got {self.high}"
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
-        """Return the delays (K,) of the messages of a round."""
-        chance = rng.uniforms(rng.digest(seed, "gossip.delay", round), senders, receivers)
-        return self.low + np.floor(chance * (self.high - self.low + 1)).astype(np.int64)
+        """Draw the delay in ticks of each gossip message that is sent in a round."""
+        uniform = rng.uniforms(rng.digest(seed, "gossip.delay", round), senders, receivers)
+        return self.low + np.floor(uniform * (self.high - self.low + 1)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Asynchronous:
-    """Clients train and merge on their own clocks. One round of the scenario is one tick."""
+    """Asynchronous gossip: clients train and average at their own pace. One round of the scenario is one tick."""
 
     interval: Annotated[tuple[Annotated[int, Ge(1)], ...], Len(2, 2)] = (1, 1)
     """The range [lowest, highest] from which the number of ticks until a client's next training is drawn."""
@@ -68,34 +68,37 @@ class Asynchronous:
     """The probability that a message is lost."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for an empty range."""
+        """Check that the lower end of `interval` is not larger than the upper end."""
         if self.interval[0] > self.interval[1]:
-            yield "interval", f"give [lowest, highest], got {list(self.interval)}"
+            yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
 
     def clocks(self, seed: int, num_clients: int) -> ClientClocks:
-        """Return the clocks before the first tick."""
+        """Draw the tick at which each client first trains."""
         # All clocks are due at tick 0, which draws their first interval.
         return self._advance_clocks(
             seed, ClientClocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
         )
 
     def advance(self, seed: int, clocks: ClientClocks, tick: int) -> tuple[ClientClocks, Ids]:
-        """Return the clocks after a tick, and the clients that were due. An absent client misses its turn."""
+        """Return the clients' next training times after a tick, and the clients that were due to train in that tick.
+
+        A client that is due but absent skips this training.
+        """
         return self._advance_clocks(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
     def _advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
         clients = np.arange(len(clocks.due))
-        # The draw is keyed by the client's turn, not by the tick, so it does not change while the client waits.
-        chance = rng.uniforms(rng.digest(seed, "gossip.interval"), clients, clocks.turns)
+        # The draw depends on the client's number of earlier intervals, so it does not change while the client waits.
+        uniform = rng.uniforms(rng.digest(seed, "gossip.interval"), clients, clocks.turns)
         low, high = self.interval
-        wait = low + np.floor(chance * (high - low + 1)).astype(np.int64)
-        ringing = clocks.due == tick
-        return ClientClocks(np.where(ringing, tick + wait, clocks.due), clocks.turns + ringing)
+        wait = low + np.floor(uniform * (high - low + 1)).astype(np.int64)
+        is_due = clocks.due == tick
+        return ClientClocks(np.where(is_due, tick + wait, clocks.due), clocks.turns + is_due)
 
 
 @dataclass(frozen=True)
 class ClientClocks:
-    """The tick of each client's next training, and the number of intervals drawn so far, each (N,)."""
+    """For each client in asynchronous gossip, the tick of its next training and its number of intervals so far."""
 
     due: Ids
     turns: Ids
@@ -103,7 +106,7 @@ class ClientClocks:
 
 @dataclass(frozen=True)
 class PendingMessages:
-    """Messages that were sent but are not merged yet, in no particular order. All arrays are (K,).
+    """Gossip messages that were sent but are not averaged into a model yet. Each array has one entry per message.
 
     Attributes
     ----------
@@ -127,21 +130,9 @@ class PendingMessages:
         return len(self.senders)
 
     def select(self, chosen: Ids) -> PendingMessages:
-        """Return the messages at these indices."""
-        return PendingMessages(
-            self.senders[chosen],
-            self.receivers[chosen],
-            self.sent[chosen],
-            self.arrival[chosen],
-            self.out_degrees[chosen],
-        )
+        """Return only the pending messages at the given indices."""
+        return PendingMessages(**{name: values[chosen] for name, values in vars(self).items()})
 
     def concatenate(self, other: PendingMessages) -> PendingMessages:
-        """Return these messages followed by `other`."""
-        return PendingMessages(
-            np.concatenate([self.senders, other.senders]),
-            np.concatenate([self.receivers, other.receivers]),
-            np.concatenate([self.sent, other.sent]),
-            np.concatenate([self.arrival, other.arrival]),
-            np.concatenate([self.out_degrees, other.out_degrees]),
-        )
+        """Return these pending messages followed by those of `other`."""
+        return PendingMessages(**{name: np.append(values, vars(other)[name]) for name, values in vars(self).items()})

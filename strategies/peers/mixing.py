@@ -13,7 +13,7 @@ Rows sum to 1. On an undirected graph, the Metropolis-Hastings matrix is symmetr
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -30,7 +30,9 @@ ITERATIONS = 300
 
 @dataclass(frozen=True)
 class MixingRows:
-    """A sparse mixing matrix with one row for each client that merges. All other clients keep their model.
+    """A sparse gossip mixing matrix, with one row for each of the M clients that average models in a round.
+
+    The rows have K entries in total. All other clients keep their model.
 
     Attributes
     ----------
@@ -38,8 +40,8 @@ class MixingRows:
     starts : (M + 1,) row k has the entries from starts[k] up to starts[k + 1].
     senders, sent : (K,) each model's sender and the round in which it was sent, ascending within a row. A client's own
         model counts as sent in this round.
-    weights : (K,) m_ij, summing to 1 in each row.
-    targets : (K,) the weights of the variances in the target s2, summing to 1 in each row.
+    weights : (K,) the mixing weights, summing to 1 in each row.
+    targets : (K,) the weights of the models' variances in the target of the variance correction, summing to 1 per row.
     """
 
     clients: Ids
@@ -51,17 +53,17 @@ class MixingRows:
 
     @staticmethod
     def empty() -> MixingRows:
-        """Return the rows of a round in which no client merges."""
+        """Return a mixing matrix without rows, for a round in which no client averages models."""
         none, nothing = np.zeros(0, np.int64), np.zeros(0)
         return MixingRows(none, np.zeros(1, np.int64), none, none, nothing, nothing)
 
     @property
     def receivers(self) -> Ids:
-        """The merging client of each entry, (K,)."""
+        """The receiving client of each nonzero entry of the mixing matrix."""
         return np.repeat(self.clients, np.diff(self.starts))
 
     def select(self, chosen: npt.NDArray[np.bool_]) -> MixingRows:
-        """Return the rows selected by a mask (M,)."""
+        """Return the rows of the mixing matrix that a boolean mask selects."""
         entries = np.repeat(chosen, np.diff(self.starts))
         lengths = np.diff(self.starts)[chosen]
         return MixingRows(
@@ -100,43 +102,47 @@ def build_mixing_rows(
     self_weight: float | None = None,
     target: Target = "all",
 ) -> MixingRows:
-    """Return the mixing rows for K received models, given in any order.
+    """Build a round's gossip mixing matrix from the K models that clients have received, given in any order.
 
     Parameters
     ----------
     out_degrees : (K,) d_j, the number of clients that each model was sent to.
     now : the current round, in which a client's own model counts as sent.
     """
-    clients, places, counts = np.unique(receivers, return_inverse=True, return_counts=True)
-    num_received = counts[places]
+    clients, row_indices, counts = np.unique(receivers, return_inverse=True, return_counts=True)
+    num_received = counts[row_indices]
     if self_weight is not None:
         weights = (1.0 - self_weight) / num_received
         own = np.full(len(clients), float(self_weight))
     else:
         weights = 1.0 / (np.maximum(num_received, out_degrees if law == "metropolis" else 0) + 1.0)
-        own = 1.0 - np.bincount(places, weights, len(clients)) if law == "metropolis" else 1.0 / (counts + 1.0)
-    who = np.concatenate([receivers, clients])
-    whose = np.concatenate([senders, clients])
-    when = np.concatenate([sent, np.full(len(clients), now)])
-    order = np.lexsort((when, whose, who))  # a fixed order, so that sums do not depend on the order of arrival
+        own = 1.0 - np.bincount(row_indices, weights, len(clients)) if law == "metropolis" else 1.0 / (counts + 1.0)
+    row_clients = np.concatenate([receivers, clients])
+    column_clients = np.concatenate([senders, clients])
+    sent_rounds = np.concatenate([sent, np.full(len(clients), now)])
+    order = np.lexsort(
+        (sent_rounds, column_clients, row_clients)
+    )  # a fixed order, so that sums do not depend on the order of arrival
     mixed = np.concatenate([weights, own])[order]
     starts = np.concatenate([[0], np.cumsum(counts + 1)]).astype(np.int64)
-    found = MixingRows(clients.astype(np.int64), starts, whose[order], when[order].astype(np.int64), mixed, mixed)
-    return found if target == "all" else _set_target_weights(found, target)
+    rows = MixingRows(
+        clients.astype(np.int64), starts, column_clients[order], sent_rounds[order].astype(np.int64), mixed, mixed
+    )
+    return rows if target == "all" else _set_target_weights(rows, target)
 
 
-def _set_target_weights(found: MixingRows, target: Target) -> MixingRows:
-    """Set the weights of the variance target: the client alone, or its neighbors with renormalized weights."""
-    mine = found.receivers == found.senders
+def _set_target_weights(rows: MixingRows, target: Target) -> MixingRows:
+    """Choose whose variance the variance correction restores: each client's own, or the mean of its neighbors'."""
+    is_own = rows.receivers == rows.senders
     if target == "self":
-        targets = mine.astype(np.float64)
+        targets = is_own.astype(np.float64)
     else:
-        others = np.where(mine, 0.0, found.weights)
-        sums = np.add.reduceat(others, found.starts[:-1]) if len(others) else others
-        spread = np.repeat(sums, np.diff(found.starts))
+        others = np.where(is_own, 0.0, rows.weights)
+        sums = np.add.reduceat(others, rows.starts[:-1]) if len(others) else others
+        spread = np.repeat(sums, np.diff(rows.starts))
         # With self_weight 1, the neighbors have no weight to renormalize.
-        targets = np.where(spread > 0, others / np.where(spread > 0, spread, 1.0), found.weights)
-    return MixingRows(found.clients, found.starts, found.senders, found.sent, found.weights, targets)
+        targets = np.where(spread > 0, others / np.where(spread > 0, spread, 1.0), rows.weights)
+    return replace(rows, targets=targets)
 
 
 def spectral_gap(window: Sequence[MixingRows], num_clients: int) -> float:
@@ -158,14 +164,14 @@ def _compute_dense_lambda2(window: Sequence[MixingRows], num_clients: int) -> fl
     for step in window:
         product = step.to_dense(num_clients) @ product
     # Centering turns the eigenvalue 1 of the constant vector into 0, and keeps all other eigenvalues.
-    centred = product - product.mean(axis=0)
-    return min(1.0, float(np.abs(np.linalg.eigvals(centred)).max()))
+    centered = product - product.mean(axis=0)
+    return min(1.0, float(np.abs(np.linalg.eigvals(centered)).max()))
 
 
 def _estimate_lambda2(window: Sequence[MixingRows], num_clients: int) -> float:
-    """Estimate |lambda_2| by power iteration on a centered vector, from its growth in the second half of the steps."""
+    """Estimate the modulus of the second eigenvalue of a product of mixing matrices by power iteration."""
     vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
-    grown, halfway = 0.0, 0.0
+    grown, halfway = 0.0, 0.0  # Only the growth in the second half of the iterations is used.
     for product in range(ITERATIONS):
         for step in window:
             vector = step.apply(vector)

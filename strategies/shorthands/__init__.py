@@ -1,1 +1,1 @@
-"""Usual names for FedAvg with one addition, such as `fedprox`, `fedadam` and `scaffold`. Each has its own module."""
+"""Shorthand names for FedAvg with one addition, such as `fedprox`, `fedadam` and `scaffold`."""

@@ -8,8 +8,8 @@ communication-efficient algorithm and analysis", NeurIPS 2024. In periods of `pe
     at a period's end  x <- x + (factor - 1)(x - x_last), then c_i and c are refreshed
 
 This is short for `{name: fedavg, correction: {name: amplified_scaffold}}`. The correction `amplified_scaffold`
-describes the state and the departures from the paper. Empty round: the model does not change, unless the round ends a
-period.
+describes the state and the departures from the paper. In an empty round, the model does not change, unless the round
+ends a period.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
-from fedsim.strategies.shorthands.corrected import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import CorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)

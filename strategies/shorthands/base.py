@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.contracts import Cohort, Correction, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.inverse import InverseProbabilities
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shorthand(Rule):
-    """A strategy that aggregates exactly like FedAvg with `normalise: participants`."""
+class Shorthand(Rule[InverseProbabilities]):
+    """Base class of strategies such as FedProx and FedAdam, which average the participants' updates like FedAvg."""
 
     @property
     def _fedavg(self) -> FedAvg:
@@ -29,7 +30,7 @@ class Shorthand(Rule):
     def step(
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
-        """Divide by the participants' total weight."""
+        """Divide the weighted sum of the updates by the participants' total weight, as FedAvg does."""
         return self._fedavg.step(state, cohort, sums)
 
 
@@ -38,11 +39,28 @@ class FedOpt(Shorthand):
     """FedAvg with a fixed kind of server optimizer, which a subclass gives as the default of `server_optimizer`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject a server optimizer that contradicts the strategy's name."""
+        """Reject a `server_optimizer` of another kind than the strategy's name implies, such as yogi in `fedadam`."""
         default = type(self).server_optimizer
         if not isinstance(self.server_optimizer, type(default)):
             kind = getattr(default, "kind", None)
             yield (
                 "server_optimizer",
                 f"must be of kind {kind} in this strategy; to use another server optimizer, set name: fedavg",
+            )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CorrectedFedAvg(Shorthand):
+    """Base class of strategies such as `scaffold`, which are FedAvg with a built-in client drift correction."""
+
+    @abstractmethod
+    def corrected_by(self) -> Correction:
+        """Return the client drift correction, built from this strategy's options."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject the `correction` key, because this strategy already includes a drift correction."""
+        if self.correction is not None:
+            yield (
+                "correction",
+                "this strategy is already fedavg with a correction; to use another correction, set name: fedavg",
             )

@@ -1,14 +1,13 @@
 r"""FedAvgM: FedAvg with momentum on the server.
 
 Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual classification", 2019,
-arXiv 1909.06335.
-With v = (sum_S a_i delta_i) / (sum_S a_i):
+arXiv 1909.06335. With x the global model and v the weighted mean of the participants' updates:
 
     m <- momentum m + v,   x <- x + server_lr m
 
-This is short for `{name: fedavg, server_optimizer: {kind: momentum}}`.
-Set the optimizer's options as in `{name: fedavgm, server_optimizer: {momentum: 0.5}}`. The server optimizer `momentum`
-describes the state and any departures from the paper. Empty round: the model and the optimizer's state do not change.
+This is short for `{name: fedavg, server_optimizer: {kind: momentum}}`. Set the optimizer's options as in
+`{name: fedavgm, server_optimizer: {momentum: 0.5}}`. The server optimizer `momentum` describes the state and any
+departures from the paper. In an empty round, the model and the optimizer's state do not change.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """FedDyn: FedAvg with dynamic regularization.
 
-Acar et al., "Federated learning based on dynamic regularization", ICLR 2021, arXiv 2111.04263, Algorithm 1:
+Acar et al., "Federated learning based on dynamic regularization", ICLR 2021, arXiv 2111.04263, Algorithm 1. Let x be
+the global model, w the local model, delta_i the update of client i, and l_i a gradient that it stores:
 
     every local step   gradient - l_i + alpha (w - x);     then l_i <- l_i - alpha delta_i
     on the server      h <- h - alpha sum_S a_i delta_i;     v = (sum_S a_i delta_i) / (sum_S a_i) - h / alpha
 
 This is short for `{name: fedavg, correction: {name: feddyn}}`. The correction `feddyn` describes the state and the
-departures from the paper and the authors' code. Empty round: the model does not change.
+departures from the paper and the authors' code. In an empty round, the model does not change.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.strategies.corrections.feddyn import FedDyn
-from fedsim.strategies.shorthands.corrected import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import CorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)

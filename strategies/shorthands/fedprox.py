@@ -1,15 +1,16 @@
 r"""FedProx: FedAvg with a proximal term that keeps local models close to the global model.
 
 Li et al., "Federated optimization in heterogeneous networks", MLSys 2020, arXiv 1812.06127, eq. 2. With x the global
-model and mu = `proximal_mu`:
+model, w the local model and mu = `proximal_mu`:
 
     every local step   gradient + mu (w - x)
     on the server      v = (sum_S a_i delta_i) / (sum_S a_i)
 
 This is short for `strategy: fedavg` with `client.proximal_mu`, which works with every other strategy too.
 
-State: none. Empty round: the model does not change. Departures from the paper: the participation process selects the
-clients, and `client:` sets the amount of local work.
+The server keeps no state. In an empty round, the model does not change.
+
+Departures from the paper: the participation process selects the clients, and `client:` sets the amount of local work.
 """
 
 from __future__ import annotations
@@ -37,5 +38,5 @@ class FedProx(Shorthand):
     """Strength of the proximal term; 0 gives FedAvg."""
 
     def order(self, state: InverseProbabilities, cohort: Cohort) -> Order:
-        """Have the clients add mu (w - x) to every gradient."""
+        """Tell the clients to add the proximal term mu * (local model - global model) to every gradient."""
         return Order(pull=self.proximal_mu)

@@ -1,13 +1,13 @@
 r"""FedYogi: FedAvg with Yogi on the server.
 
-Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2.
-With v = (sum_S a_i delta_i) / (sum_S a_i):
+Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2. With x the global model and v
+the weighted mean of the participants' updates:
 
     m <- beta1 m + (1 - beta1) v,   u <- u - (1 - beta2) v^2 sign(u - v^2),   x <- x + server_lr m / (sqrt(u) + tau)
 
-This is short for `{name: fedavg, server_lr: 0.01, server_optimizer: {kind: yogi}}`.
-Set the optimizer's options as in `{name: fedyogi, server_optimizer: {tau: 0.01}}`. The server optimizer `yogi`
-describes the state and any departures from the paper. Empty round: the model and the optimizer's state do not change.
+This is short for `{name: fedavg, server_lr: 0.01, server_optimizer: {kind: yogi}}`. Set the optimizer's options as in
+`{name: fedyogi, server_optimizer: {tau: 0.01}}`. The server optimizer `yogi` describes the state and any departures
+from the paper. In an empty round, the model and the optimizer's state do not change.
 """
 
 from __future__ import annotations

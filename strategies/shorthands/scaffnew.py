@@ -20,7 +20,7 @@ from typing import Annotated, Literal
 from annotated_types import Gt, Le
 
 from fedsim.strategies.corrections.scaffnew import Scaffnew
-from fedsim.strategies.shorthands.corrected import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import CorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)

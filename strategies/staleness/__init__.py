@@ -16,11 +16,14 @@ from fedsim.core.contracts import Ids, Vector
 
 @dataclass(frozen=True, kw_only=True)
 class StalenessWeight(ABC):
-    """Base class of staleness weights. A built-in has a field `kind: Literal["<module>"]`, its name in a scenario."""
+    """Base class of staleness weights, which discount late updates in asynchronous training.
+
+    A built-in weight has a field `kind`, which selects it in a scenario and equals the name of its module.
+    """
 
     @abstractmethod
     def compute(self, staleness: Ids) -> Vector:
-        """Return the weight w(tau) of each staleness tau >= 0. Both arrays have shape (n,)."""
+        """Return the weight of each update, given the number of server steps since its client received the model."""
 
 
 catalogue = lazy_catalogue(__name__, "kind")

@@ -21,5 +21,5 @@ class Constant(StalenessWeight):
     """The weight of every update."""
 
     def compute(self, staleness: Ids) -> Vector:
-        """Return `value` for each entry."""
+        """Return the same weight, `value`, for every update."""
         return np.full(len(staleness), self.value)

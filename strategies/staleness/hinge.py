@@ -27,6 +27,6 @@ class Hinge(StalenessWeight):
     """The threshold: the largest staleness that has the weight 1."""
 
     def compute(self, staleness: Ids, scale: Vector | float = 1.0) -> Vector:
-        """Return the weights. `scale` multiplies the threshold, for all entries or for each."""
+        """Return the hinge weight for each staleness. `scale` multiplies the threshold, for all updates or for each."""
         weights: Vector = 1.0 / (self.a * np.maximum(staleness - self.b * scale, 0.0) + 1.0)
         return weights

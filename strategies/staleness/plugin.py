@@ -23,7 +23,7 @@ from fedsim.strategies.staleness import StalenessWeight
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's function or class and return its config class for `staleness:`."""
     if isinstance(plugin_ref.target, type):
-        cls = check_subclass(extension_point, plugin_ref, StalenessWeight, "a staleness weight has compute")
+        cls = check_subclass(extension_point, plugin_ref, StalenessWeight, "a staleness weight must define compute")
         compute = wrap_user_method(cls.compute, str(plugin_ref.text))
 
         def compute_with_class(self: StalenessWeight, staleness: Ids) -> Vector:
@@ -37,9 +37,9 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     function = wrap_user_method(plugin_ref.target, str(plugin_ref.text))
 
     def compute_with_function(self: Any, staleness: Ids) -> Vector:
-        distinct, places = np.unique(staleness, return_inverse=True)
+        distinct, indices = np.unique(staleness, return_inverse=True)
         weights = [function(tau, **self.options()) for tau in distinct.tolist()]
-        return _check_weights(plugin_ref, distinct, weights)[places]
+        return _check_weights(plugin_ref, distinct, weights)[indices]
 
     methods = {"compute": compute_with_function}
     return build_plugin_config(extension_point, plugin_ref, "kind", StalenessWeight, options=options, methods=methods)
@@ -52,8 +52,8 @@ def _check_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vect
         weights: Vector = np.asarray(returned, np.float64).reshape(staleness.shape)
     except (TypeError, ValueError):
         raise PluginError(f"{where}: must return one number for each staleness, got {returned!r:.80}") from None
-    for place in np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))[:1]:
-        text = f"a weight must be finite and not negative, got {weights[place]} for staleness {staleness[place]}"
+    for index in np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))[:1]:
+        text = f"a weight must be finite and not negative, got {weights[index]} for staleness {staleness[index]}"
         raise PluginError(f"{where}: {text}")
     return weights
 

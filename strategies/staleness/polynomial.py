@@ -25,6 +25,6 @@ class Polynomial(StalenessWeight):
     """How fast the weight decays; 0 gives every update the weight 1."""
 
     def compute(self, staleness: Ids) -> Vector:
-        """Return (1 + tau)^-exponent."""
+        """Return the weight (1 + staleness)^-exponent of each update."""
         # NumPy's vectorized power rounds differently on different processors.
         return np.array([(1.0 + tau) ** -self.exponent for tau in staleness.tolist()], np.float64)
