@@ -178,6 +178,7 @@ MOVED = {
     "fedsim.strategies.foreign": "fedsim.strategies.plugin",
     "fedsim.strategies.graph": "fedsim.graphs.graph",
     "fedsim.strategies.mixing": "fedsim.strategies.peers.mixing",
+    "fedsim.strategies.shorthands.corrected": "fedsim.strategies.shorthands.base",
     "fedsim.strategies.ticks": "fedsim.strategies.peers.asynchronous",
     "fedsim.strategies.ticks:Uniform": "fedsim.strategies.peers.asynchronous:UniformWait",
     "fedsim.strategies.topology": "fedsim.graphs.topology",

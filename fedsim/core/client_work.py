@@ -32,13 +32,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.tagged import OneOf
-
-if TYPE_CHECKING:
-    from fedsim.core.local_work import LocalWork
 
 ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
 SHARED = "shared"
@@ -87,18 +84,18 @@ class ClientWork:
     personalizes: ClassVar[bool] = False
     """Whether `personalize` turns the global model and a client's state into the client's own model."""
 
-    def build(self, folder: str, client: LocalWork) -> Any:
+    def build(self, folder: str, client: Any) -> Any:
         """Return the object whose `train` method trains a client, or None for built-in training.
 
         `folder` is the base of relative paths, and `client` is the scenario's `client:` section.
         """
         return None
 
-    def scalars(self, client: LocalWork) -> int | None:
+    def scalars(self, client: Any) -> int | None:
         """Return how many numbers a client uploads instead of a full update, or None if not known in advance."""
         return None
 
-    def problems_in(self, client: LocalWork) -> Iterator[tuple[str, str]]:
+    def problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for each key of the `client:` section that conflicts with this training method."""
         yield from ()
 

@@ -94,7 +94,7 @@ class Codec(ABC):
             yield "weights", "every client weight must be positive and finite"
 
     def fits(self, size: int) -> str | None:
-        """Return an error as `key: message` if a vector with `size` entries cannot be compressed, and None otherwise."""
+        """Return an error as `key: message` if a vector with `size` entries cannot be compressed; else None."""
         return None
 
 

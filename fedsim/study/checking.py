@@ -21,7 +21,7 @@ from fedsim.compression import Codec
 from fedsim.compression import catalogue as codecs
 from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
 from fedsim.conformance.flower import FLOWER_LAWS, silenced_flower_log
-from fedsim.conformance.play import not_applicable
+from fedsim.conformance.play import describe_check, not_applicable
 from fedsim.conformance.work import TrainingFixture, TrainingResult
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.client_work import OwnWork
@@ -271,17 +271,6 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
         execute(scenario, out=run)
         found = verify(run)
     return Verdict("engine", not found.differences, " ".join(str(found).split()))
-
-
-def describe_check(law: Law) -> tuple[str, str]:
-    """Return a check's name and property, from the first line of its docstring.
-
-    >>> from fedsim.conformance import bits_repeat
-    >>> describe_check(bits_repeat)
-    ('repeatable', 'the same inputs give bitwise identical results')
-    """
-    name, _, text = (inspect.getdoc(law) or "").partition("\n")[0].partition(": ")
-    return name.strip("*"), text.rstrip(".")
 
 
 def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[CheckOutcome]:

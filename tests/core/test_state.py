@@ -97,7 +97,7 @@ class Twin:
     """Has the same fields as `Held`, so that a lookup by fields is ambiguous."""
 
     own: Any
-    count: int = 0
+    steps: int = 0
 
 
 def test_renamed_dataclass_is_found_by_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:

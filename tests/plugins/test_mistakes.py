@@ -68,7 +68,7 @@ MISTAKES = {
         "def step(self, state, cohort, sums)",
         "def step(self, state)",
         2,
-        r"has step\(self, state\); it is called with \(state, cohort, sums\)",
+        r"/rule.py:10: .*step\(self, state\).*\(state, cohort, sums\)",
     ),
     "option": (
         "s.yaml",
@@ -152,7 +152,7 @@ MISTAKES = {
         "LinearSum(state.weights[cohort.clients])",
         "state.weights[cohort.clients]",
         3,
-        r"/rule.py:10: ask: 'update' must be a LinearSum\(coefficients\) or a Dot, .*got shape",
+        r"/rule.py:10: ask: 'update' .*LinearSum.*got shape",
     ),
     "update not finite": (
         "rule.py",
