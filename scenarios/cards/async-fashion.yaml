@@ -52,7 +52,7 @@ card:
       No single paper. FedBuff: Nguyen et al., "Federated Learning with Buffered Asynchronous Aggregation", AISTATS
       2022, arXiv 2106.06639; the algorithm reference gives the sources of the other methods
   ours:
-    - the setting and the claims are this card's own
+    - this experiment and its claims were designed for fedsim and are not from a paper
     - all methods use the same client learning rate, and none is tuned
     - ACE steps ten times as often as the other buffered methods, so its server learning rate is 0.1
     - FedStale is fedstale_async with its default options

@@ -48,7 +48,7 @@ compare:
 evaluate: {every: 10}
 
 card:
-  title: Amplified SCAFFOLD on Fashion-MNIST, logistic regression, groups by turns
+  title: Amplified SCAFFOLD with logistic regression on Fashion-MNIST, with client groups that take turns
   source:
     paper: >-
       Crawshaw, Liu, "Federated Learning under Periodic Client Participation and Heterogeneity: A New
@@ -56,20 +56,20 @@ card:
     code: github.com/MingruiLiu-ML-Lab/FL-under-Periodic-Participation (image_classification)
     commit: b6d1c4a63c70d1e6af1e06e6205615395ad04f17
   ours:
-    - which 10 of a group's 50 come is drawn anew in every round; the authors walk through permutations of all clients
-    - the 5% of examples that are assigned at random are spread evenly, and clients are of one size to within
-      one example; the authors draw client by client
-    - final values are means of the last five evaluations, and the level to which rounds are counted
+    - each round samples 10 of a group's 50 clients independently; the authors iterate over permutations of all clients
+    - the 5% of the examples that are assigned at random are spread evenly, so client sizes differ by at most one
+      example; the authors sample them client by client
+    - final values are means of the last five evaluations, and the target accuracy is our choice
   seeds: 5
   last: 5
   baseline: fedavg
   target: {metric: test_accuracy, value: 0.75}
   claims:
-    - {says: Amplified SCAFFOLD ends with a smaller loss than SCAFFOLD, metric: test_loss, of: amplified scaffold, below: scaffold}
-    - {says: Amplified SCAFFOLD ends with a smaller loss than FedAvg, metric: test_loss, of: amplified scaffold, below: fedavg}
-    - {says: Amplified SCAFFOLD ends with a smaller loss than amplified FedAvg, metric: test_loss, of: amplified scaffold, below: amplified fedavg}
-    - {says: Amplified SCAFFOLD ends more accurate than FedAvg, of: amplified scaffold, above: fedavg}
-    - {says: SCAFFOLD ends more accurate than FedAvg, of: scaffold, above: fedavg}
-    - {says: Amplified SCAFFOLD reaches the level sooner than FedAvg, metric: rounds_to_target, of: amplified scaffold, below: fedavg}
+    - {says: Amplified SCAFFOLD has a lower final loss than SCAFFOLD, metric: test_loss, of: amplified scaffold, below: scaffold}
+    - {says: Amplified SCAFFOLD has a lower final loss than FedAvg, metric: test_loss, of: amplified scaffold, below: fedavg}
+    - {says: Amplified SCAFFOLD has a lower final loss than amplified FedAvg, metric: test_loss, of: amplified scaffold, below: amplified fedavg}
+    - {says: Amplified SCAFFOLD has a higher final accuracy than FedAvg, of: amplified scaffold, above: fedavg}
+    - {says: SCAFFOLD has a higher final accuracy than FedAvg, of: scaffold, above: fedavg}
+    - {says: Amplified SCAFFOLD reaches the target accuracy sooner than FedAvg, metric: rounds_to_target, of: amplified scaffold, below: fedavg}
   hours: {full: 0.4, quick: 0.03}
   quick: {rounds: 200, card.seeds: 3, card.last: 2, card.target.value: 0.6}

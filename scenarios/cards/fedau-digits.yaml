@@ -33,7 +33,7 @@ evaluate: {every: 10}
 probe: {every: 50, draws: 100}
 
 card:
-  title: FedAU's claims on real digits, clients come when their labels are lucky
+  title: FedAU on the digits dataset, with participation that depends on the labels
   source:
     paper: >-
       FedAU: Wang, Ji, "A Lightweight Method for Tackling Unknown Participation Statistics in Federated Averaging",
@@ -41,9 +41,10 @@ card:
     code: github.com/IBM/fedau (config.py, README.md)
     commit: 6e9cce9b2e568666b5c3e0fab8f092a539884d7b
   ours:
-    - data, model, number of clients and rounds, so that it runs in minutes and offline
-    - all lines use the same step sizes but for averaging over all, which stands there twice, the second time with the
-      authors' server step of 10; the authors tune the steps of each method
+    - the data, the model and the numbers of clients and rounds differ from the paper, so that the experiment runs
+      offline in minutes
+    - all methods use the same learning rates, but averaging over all clients also runs with the authors' server
+      learning rate of 10; the authors tune the learning rates of each method
   seeds: 10
   last: 3
   target: {metric: test_accuracy, value: 0.9}
@@ -52,11 +53,11 @@ card:
       metric: test_accuracy
       of: fedau
       above: fedavg
-    - says: FedAU beats averaging over all, at the authors' server step of 10
+    - says: FedAU beats averaging over all clients with the authors' server learning rate of 10
       metric: test_accuracy
       of: fedau
       above: "fedavg:server_lr=10:normalise=population"
-    - says: FedAU comes within a point of knowing the probabilities
+    - says: FedAU is within one percentage point of weighting by the true probabilities
       metric: test_accuracy
       of: fedau
       within: "fedavg:normalise=inverse_probability"

@@ -50,16 +50,16 @@ card:
     - all methods use the default step sizes of the authors' code, and none is tuned
     - FedAWE is evaluated at the mean of all clients' models, as in its authors' code, and FedPBC at the server's average
     - FedSteer and FedStale know each client's mean probability over a period
-    - the claims are questions that this card asks, not quotations from the paper
+    - the claims were written for fedsim and are not quotations from the paper
     - final values are means over the last period of 20 rounds
   seeds: 5
   last: 4
   claims:
     - {says: FedAWE beats averaging over participants, of: FedAWE, above: fedavg}
     - {says: FedAWE beats FedAU, of: FedAWE, above: fedau}
-    - {says: FedAWE comes within a point of MIFA, of: FedAWE, within: mifa, by: 0.01}
+    - {says: FedAWE is within one percentage point of MIFA, of: FedAWE, within: mifa, by: 0.01}
     - {says: FedPBC beats averaging over participants, of: fedpbc, above: fedavg}
     - {says: FedSteer beats averaging over participants, of: fedsteer, above: fedavg}
-    - {says: one beta per client beats averaging over participants, of: "fedstale:beta=per_client", above: fedavg}
+    - {says: FedStale with one beta per client beats averaging over participants, of: "fedstale:beta=per_client", above: fedavg}
   hours: {full: 0.05, quick: 0.005}
   quick: {rounds: 20, card.seeds: 3, card.last: 1}

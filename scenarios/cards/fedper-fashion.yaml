@@ -70,11 +70,11 @@ card:
       metric: personal_accuracy_p1
       of: private head with FedStale
       below: global head with FedStale
-    - says: stored updates improve the rarest clients' personal models over weights 1/p alone
+    - says: stored updates give the rarest clients better personal models than 1/p weighting alone
       metric: personal_accuracy_p1
       of: private head with FedStale
       above: private head with 1/p
-    - says: a shared body is better than local training alone
+    - says: sharing all layers except the head is better than local training alone
       metric: personal_accuracy_mean
       of: private head
       above: local

@@ -15,7 +15,7 @@ participation:
     - {share: 0.5, process: {kind: bernoulli, probabilities: 0.2}}
 
 card:
-  title: FedStale's claims on real digits that all clients have alike
+  title: FedStale on the digits dataset, with IID data
   source:
     paper: >-
       FedStale: Rodio, Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024,
@@ -23,18 +23,20 @@ card:
     code: github.com/arodio/FedStale (paper_experiments/mnist/run.sh)
     commit: 044994e2ad652d7243ed40b203228f6d4dded85c
   ours:
-    - data, model, rounds and step sizes, so that it runs in minutes and offline
-    - probabilities are known, which the authors' code estimates; all lines use the same step sizes
+    - the data, the model, the number of rounds and the learning rates differ from the paper, so that the experiment
+      runs offline in minutes
+    - the participation probabilities are known, while the authors' code estimates them; all methods use the same
+      learning rates
   seeds: 10
   last: 3
   target: {metric: test_accuracy, value: 0.9}
   claims:
-    - says: where data are alike, stale updates are worth no accuracy, neither way by half a point
+    - says: with IID data, stale updates change the accuracy by at most half a percentage point
       metric: test_accuracy
       of: "fedstale:beta=0.8"
       within: "fedavg:normalise=inverse_probability"
       by: 0.005
-    - says: FedVARP's update still varies less than FedAvg's
+    - says: FedVARP's update has a lower variance than FedAvg's even with IID data
       metric: probe_variance
       of: "fedvarp:normalise=inverse_probability"
       below: "fedavg:normalise=inverse_probability"

@@ -13,7 +13,7 @@ participation:
     - {share: 0.5, process: {kind: bernoulli, probabilities: 0.2}}
 
 card:
-  title: FedStale's claims on real digits, half of the clients in one round of five
+  title: FedStale on the digits dataset, where half of the clients take part in 20% of the rounds
   source:
     paper: >-
       FedStale: Rodio, Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024,
@@ -21,17 +21,19 @@ card:
     code: github.com/arodio/FedStale (paper_experiments/mnist/run.sh)
     commit: 044994e2ad652d7243ed40b203228f6d4dded85c
   ours:
-    - data, model, rounds and step sizes, so that it runs in minutes and offline
-    - probabilities are known, which the authors' code estimates; all lines use the same step sizes
+    - the data, the model, the number of rounds and the learning rates differ from the paper, so that the experiment
+      runs offline in minutes
+    - the participation probabilities are known, while the authors' code estimates them; all methods use the same
+      learning rates
   seeds: 10
   last: 3
   target: {metric: test_accuracy, value: 0.9}
   claims:
-    - says: where participation is mildly unequal, stale updates help
+    - says: stale updates improve the accuracy if participation is only mildly unequal
       metric: test_accuracy
       of: "fedstale:beta=0.8"
       above: "fedavg:normalise=inverse_probability"
-    - says: FedVARP's update varies less than FedAvg's
+    - says: FedVARP's update has a lower variance than FedAvg's
       metric: probe_variance
       of: "fedvarp:normalise=inverse_probability"
       below: "fedavg:normalise=inverse_probability"

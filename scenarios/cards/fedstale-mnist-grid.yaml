@@ -99,7 +99,7 @@ card:
     commit: 044994e2ad652d7243ed40b203228f6d4dded85c
   ours:
     - an MLP with 32 hidden units, 400 rounds and 5 local steps; the authors train a CNN for 4,000 rounds
-    - one learning rate and beta = 0.5 in all cells, without tuning
+    - all settings of the grid use the same learning rate and beta = 0.5, without tuning
     - the probabilities are known; the authors' code estimates them
     - in `swap`, each client of the rarer half swaps its own pair of labels; `dirichlet` is label skew with alpha = 0.1
     - final values are means of the last five evaluations, on the examples that each client holds out

@@ -34,7 +34,7 @@ evaluate: {every: 10}
 probe: {every: 50, draws: 100}
 
 card:
-  title: FedStale's claims on synthetic(1, 1) data, half of the clients in one round of fifty
+  title: FedStale on synthetic(1, 1) data, where half of the clients take part in 2% of the rounds
   source:
     paper: >-
       FedStale: Rodio, Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024,
@@ -42,26 +42,28 @@ card:
     code: github.com/arodio/FedStale (paper_experiments/mnist/run.sh)
     commit: 044994e2ad652d7243ed40b203228f6d4dded85c
   ours:
-    - data, model, rounds and step sizes, so that it runs in minutes and offline
-    - a rare half that comes with probability 0.02 (the authors have 0.5, or 0.1)
-    - probabilities are known, which the authors' code estimates; all lines use the same step sizes
+    - the data, the model, the number of rounds and the learning rates differ from the paper, so that the experiment
+      runs offline in minutes
+    - the less available half of the clients takes part with probability 0.02; the authors use 0.5 or 0.1
+    - the participation probabilities are known, while the authors' code estimates them; all methods use the same
+      learning rates
   seeds: 10
   last: 3
   target: {metric: test_accuracy, value: 0.7}
   claims:
-    - says: a beta in between is better than FedAvg, beta 0
+    - says: an intermediate beta is better than FedAvg (beta 0)
       metric: test_accuracy
       of: "fedstale:beta=0.2"
       above: "fedavg:normalise=inverse_probability"
-    - says: a beta in between is better than FedVARP, beta 1
+    - says: an intermediate beta is better than FedVARP (beta 1)
       metric: test_accuracy
       of: "fedstale:beta=0.2"
       above: "fedvarp:normalise=inverse_probability"
-    - says: full trust in stale updates harms where some clients are very rare
+    - says: giving stale updates full weight (FedVARP) lowers the accuracy if some clients are very rare
       metric: test_accuracy
       of: "fedvarp:normalise=inverse_probability"
       below: "fedavg:normalise=inverse_probability"
-    - says: and makes the update vary more than FedAvg's
+    - says: FedVARP's update has a higher variance than FedAvg's if some clients are very rare
       metric: probe_variance
       of: "fedvarp:normalise=inverse_probability"
       above: "fedavg:normalise=inverse_probability"

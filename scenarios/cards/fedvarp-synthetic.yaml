@@ -27,19 +27,20 @@ evaluate: {every: 10}
 probe: {every: 50, draws: 100}
 
 card:
-  title: FedVARP's claims on synthetic(1, 1) data, 5 of 100 clients in a round
+  title: FedVARP on synthetic(1, 1) data, with 5 of 100 clients per round
   source:
     paper: >-
       FedVARP: Jhunjhunwala, Sharma, Nagarkatti, Joshi, "FedVARP: Tackling the Variance Due to Partial Client
       Participation in Federated Learning", UAI 2022, arXiv 2207.14130
   ours:
-    - data, model, number of clients, rounds and step sizes, so that it runs in minutes and offline
-    - all lines use the same step sizes, which the paper tunes for each method
+    - the data, the model, the numbers of clients and rounds, and the learning rates differ from the paper, so that the
+      experiment runs offline in minutes
+    - all methods use the same learning rates; the paper tunes them for each method
   seeds: 10
   last: 3
   target: {metric: test_accuracy, value: 0.7}
   claims:
-    - says: FedVARP's update varies less than FedAvg's where few take part
+    - says: FedVARP's update has a lower variance than FedAvg's if few clients take part
       metric: probe_variance
       of: fedvarp
       below: fedavg
@@ -51,7 +52,7 @@ card:
       metric: rounds_to_target
       of: fedvarp
       below: mifa
-    - says: FedVARP ends more accurate than FedAvg
+    - says: FedVARP has a higher final accuracy than FedAvg
       metric: test_accuracy
       of: fedvarp
       above: fedavg

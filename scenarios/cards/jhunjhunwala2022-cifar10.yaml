@@ -31,14 +31,15 @@ compare:
 evaluate: {every: 10}
 
 card:
-  title: FedVARP on CIFAR-10, 5 of 250 clients in a round
+  title: FedVARP on CIFAR-10, with 5 of 250 clients per round
   source:
     paper: >-
       FedVARP: Jhunjhunwala, Sharma, Nagarkatti, Joshi, "FedVARP: Tackling the Variance Due to Partial Client
       Participation in Federated Learning", UAI 2022, arXiv 2207.14130 (its curves were not read)
   ours:
-    - rounds, step sizes and weight decay; the paper tunes the steps of each method for itself
-    - the level to which rounds are counted
+    - the number of rounds, the learning rates and the weight decay are our choice; the paper tunes the learning rates
+      of each method
+    - the target accuracy is our choice
   files: >-
     CIFAR-10, binary version (data_batch_1.bin to data_batch_5.bin, test_batch.bin), in data/cifar-10-batches-bin of the
     working folder, or wherever --set data.path=FOLDER says
@@ -47,7 +48,7 @@ card:
   target: {metric: test_accuracy, value: 0.5}
   claims:
     - {says: FedVARP needs fewer rounds than FedAvg, metric: rounds_to_target, of: fedvarp, below: fedavg}
-    - {says: FedVARP ends more accurate than FedAvg, of: fedvarp, above: fedavg}
+    - {says: FedVARP has a higher final accuracy than FedAvg, of: fedvarp, above: fedavg}
     - {says: FedVARP needs fewer rounds than MIFA, metric: rounds_to_target, of: fedvarp, below: mifa}
   hours: {full: 2.2, quick: 0.08}
   quick: {rounds: 30, card.target.value: 0.2}

@@ -48,7 +48,7 @@ compare:
 evaluate: {every: 50, clients: all}
 
 card:
-  title: FedStale on MNIST, half of 24 clients in every second round
+  title: FedStale on MNIST, where half of the 24 clients take part in 50% of the rounds
   source:
     paper: >-
       FedStale: Rodio, Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024,
@@ -56,15 +56,15 @@ card:
     code: github.com/arodio/FedStale (run.sh of MNIST, models.py, activity_estimator.py)
     commit: 044994e2ad652d7243ed40b203228f6d4dded85c
   ours:
-    - 400 rounds and three seeds; the authors' script has 4,000 and one
-    - labels are exchanged at clients that are drawn, a pair of labels each; which clients and labels the authors'
-      code takes was not read
+    - this experiment has 400 rounds and three seeds; the authors' script has 4,000 rounds and one seed
+    - randomly chosen clients each swap one pair of labels; we did not check which clients and labels the authors' code
+      chooses
     - a fifth of the 60,000 training images is used, and each client holds out a fifth; the authors partition training
       and test images together
   seeds: 3
   last: 3
   claims:
-    - {says: some trust in stale updates is better than none, metric: client_accuracy_mean, of: beta 0.5, above: beta 0}
-    - {says: some trust is better than full trust, metric: client_accuracy_mean, of: beta 0.5, above: beta 1}
+    - {says: giving stale updates half weight is better than ignoring them, metric: client_accuracy_mean, of: beta 0.5, above: beta 0}
+    - {says: giving stale updates half weight is better than giving them full weight, metric: client_accuracy_mean, of: beta 0.5, above: beta 1}
   hours: {full: 3, quick: 0.15}
   quick: {rounds: 16, evaluate.every: 8, card.last: 1}

@@ -25,7 +25,7 @@ compare:
 evaluate: {every: 20}
 
 card:
-  title: Vanishing variance on MNIST, fifty gossiping nodes
+  title: Vanishing variance in gossip learning on MNIST, with 50 nodes
   source:
     paper: >-
       Tian, Al-Ars, Kitsak, Hofstee, "Vanishing Variance Problem in Fully Decentralized Neural-Network Systems",
@@ -33,19 +33,20 @@ card:
     code: github.com/twoentartian/DFL_torch (model_average.py, model_variance_correct.py, the optimiser)
     commit: 9ded1adfd8ec09611e8a50bba2dca6d4d038e1b7
   ours:
-    - the ratio of variances has no epsilon; the authors' code adds 1e-4 above and below
-    - all nodes step at once, without weight decay, and plain ones count themselves as one neighbour; in the defaults of
-      the authors' code (commit 023fa40) each steps every 8 to 12 ticks, decays by 1e-4, and keeps half of itself
-    - the law of the starting weights, and pixels in [0, 1]
-    - topology, number of nodes, images assigned at random, rounds, and the level to which rounds are counted
-    - what today's gossip can say, which is the plateau and what the correction does about it on one graph
+    - the ratio of variances has no epsilon; the authors' code adds 1e-4 to the numerator and the denominator
+    - all nodes step at the same time, without weight decay, and plain averaging weights a node's own model like one
+      neighbor's; by default, the authors' code (commit 023fa40) steps each node every 8 to 12 ticks, has weight decay
+      1e-4, and gives a node's own model half of the weight
+    - the distribution of the initial weights is our choice, and pixels are scaled to [0, 1]
+    - the topology, the number of nodes, the IID partition, the number of rounds and the target accuracy are our choice
+    - the claims cover only the training plateau and the effect of the variance correction, on one graph
   seeds: 3
   target: {metric: node_accuracy_mean, value: 0.8}
   claims:
-    - {says: the correction leaves the plateau sooner than plain averaging, metric: rounds_to_target, of: corrected, below: plain}
-    - {says: corrected nodes end more accurate than plain ones, metric: node_accuracy_mean, of: corrected, above: plain}
-    - {says: a common start has no plateau, metric: rounds_to_target, of: common start, below: plain}
-    - {says: the correction does within two points as well as a common start, metric: node_accuracy_mean, of: corrected, within: common start, by: 0.02}
+    - {says: variance correction ends the plateau sooner than plain averaging, metric: rounds_to_target, of: corrected, below: plain}
+    - {says: variance correction gives a higher final accuracy than plain averaging, metric: node_accuracy_mean, of: corrected, above: plain}
+    - {says: a common initialization avoids the plateau, metric: rounds_to_target, of: common start, below: plain}
+    - {says: variance correction is within two percentage points of a common initialization, metric: node_accuracy_mean, of: corrected, within: common start, by: 0.02}
   hours: {full: 1.6, quick: 0.1}
   quick:
     rounds: 60

@@ -41,7 +41,7 @@ compare:
 evaluate: {every: 50}
 
 card:
-  title: Amplified FedAvg on Fashion-MNIST, groups by turns, against waiting for all
+  title: Amplified FedAvg on Fashion-MNIST with client groups that take turns, against waiting for all clients
   source:
     paper: >-
       Wang, Ji, "A Unified Analysis of Federated Learning with Arbitrary Client Participation", NeurIPS 2022,
@@ -49,17 +49,18 @@ card:
     code: github.com/IBM/fl-arbitrary-participation (README.md, config.py, dataset and model)
     commit: 4e121cdada31c26b3b7555aedb5ec6446e2599f9
   ours:
-    - 5,000 rounds from the start at a step of 0.001; the authors warm up for 2,000 rounds at 0.1 and go on for 298,000 at
-      0.00001, amplified by 10
-    - waiting is a line with a round for each period, in which all 250 clients come, at the authors' step of 0.1
-    - which 10 of a group's 50 come is drawn anew in every round; the authors walk through permutations of all clients
+    - this experiment has 5,000 rounds at learning rate 0.001 without warm-up; the authors warm up for 2,000 rounds at
+      0.1 and continue for 298,000 rounds at 0.00001, amplified by 10
+    - the entry `waiting` has one round per period, in which all 250 clients take part, at the authors' learning rate
+      of 0.1
+    - each round samples 10 of a group's 50 clients independently; the authors iterate over permutations of all clients
     - final values are means of the last three evaluations
   seeds: 5
   last: 3
   claims:
-    - {says: amplified updates beat waiting for all, of: amplified, above: waiting}
-    - {says: updates that are not amplified beat waiting for all, of: not amplified, above: waiting}
-    - {says: amplifying helps, metric: test_loss, of: amplified, below: not amplified}
+    - {says: amplified updates beat waiting for all clients, of: amplified, above: waiting}
+    - {says: updates without amplification beat waiting for all clients, of: not amplified, above: waiting}
+    - {says: amplification lowers the final loss, metric: test_loss, of: amplified, below: not amplified}
   hours: {full: 12, quick: 0.12}
   quick:
     rounds: 60

@@ -43,7 +43,7 @@ compare:
 evaluate: {every: 100}
 
 card:
-  title: FedAU on CIFAR-10, 250 clients that come when their labels are lucky
+  title: FedAU on CIFAR-10, with 250 clients whose participation depends on their labels
   source:
     paper: >-
       FedAU: Wang, Ji, "A Lightweight Method for Tackling Unknown Participation Statistics in Federated Averaging",
@@ -51,9 +51,9 @@ card:
     code: github.com/IBM/fedau (config.py, README.md, dataset and model)
     commit: 6e9cce9b2e568666b5c3e0fab8f092a539884d7b
   ours:
-    - each image is cropped and flipped by a draw of its own; in the authors' code all of a batch by one
+    - each image gets its own random crop and flip; the authors' code uses one for the whole batch
     - final values are means of the last ten evaluations
-    - FedVARP's and MIFA's forms are those of their papers
+    - FedVARP and MIFA are implemented as in their own papers
   files: >-
     CIFAR-10, binary version (data_batch_1.bin to data_batch_5.bin, test_batch.bin), in data/cifar-10-batches-bin of the
     working folder, or wherever --set data.path=FOLDER says
@@ -61,9 +61,9 @@ card:
   last: 10
   claims:
     - {says: FedAU beats averaging over participants, of: "fedau, K = 50", above: participants}
-    - {says: FedAU beats averaging over all, of: "fedau, K = 50", above: all}
+    - {says: FedAU beats averaging over all clients, of: "fedau, K = 50", above: all}
     - {says: FedAU beats FedVARP, of: "fedau, K = 50", above: fedvarp}
     - {says: FedAU beats MIFA, of: "fedau, K = 50", above: mifa}
-    - {says: FedAU comes within a point of knowing the probabilities, of: "fedau, K = 50", within: known p, by: 0.01}
+    - {says: FedAU is within one percentage point of weighting by the true probabilities, of: "fedau, K = 50", within: known p, by: 0.01}
   hours: {full: 130, quick: 0.12}
   quick: {rounds: 20, evaluate.every: 5, card.seeds: 2, card.last: 2}
