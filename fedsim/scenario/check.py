@@ -75,13 +75,13 @@ class ValidationContext:
             return path
         return ("compare", str(self.places[int(path[1])]), *path[2:])
 
-    def add(self, place: SourceLocation, path: Path, message: str) -> None:
+    def add(self, location: SourceLocation, path: Path, message: str) -> None:
         """Record a validation error. At most `MAX_PROBLEMS` errors are kept, and the last one says so."""
         path = self.to_file_path(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
             message += " (further problems are not listed)"
         if len(self.problems) < MAX_PROBLEMS:
-            self.problems.append(Problem(place.file, place.line, place.column, ".".join(path), message))
+            self.problems.append(Problem(location.file, location.line, location.column, ".".join(path), message))
 
 
 def read(node: Node, annotation: Any, path: Path, key_location: SourceLocation, report: ValidationContext) -> Any:

@@ -78,18 +78,18 @@ def json_schema(things: Things = ()) -> Schema:
 
 def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
-    own = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
-    shown = {key: _build_partial_section_schema(key, value) for key, value in own.items()}
+    overridable = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
+    partial_sections = {key: _build_partial_section_schema(key, value) for key, value in overridable.items()}
     strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).members or {}).values()
     options = sorted({name for cls in strategies for name in (*get_config_keys(cls), *_list_aliases(cls))})
-    dotted = rf"^({'|'.join(own)})\."
+    dotted = rf"^({'|'.join(overridable)})\."
     return {
         "title": "variant",
         "description": "The scenario with some keys changed, under its own name or the name of a strategy.",
         "type": "object",
-        "propertyNames": {"anyOf": [{"enum": ["name", *own, *options]}, {"pattern": dotted}]},
+        "propertyNames": {"anyOf": [{"enum": ["name", *overridable, *options]}, {"pattern": dotted}]},
         "required": ["name"],
-        "properties": {"name": {"type": "string", "minLength": 1, "maxLength": MAX_NAME}, **shown},
+        "properties": {"name": {"type": "string", "minLength": 1, "maxLength": MAX_NAME}, **partial_sections},
         "not": {"propertyNames": {"enum": options}},
     }
 

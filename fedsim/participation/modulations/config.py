@@ -48,14 +48,14 @@ class Modulation(ABC):
         """Return each client's participation probability after modulation, averaged over one period."""
         return np.asarray(probabilities * np.mean([self.factor(t) for t in range(1, self.period + 1)]))
 
-    def unfit(self, probabilities: Vector | None) -> Iterator[tuple[str, str]]:
+    def unfit(self, own: Vector | None) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if required probabilities are unknown, or a client could never take part."""
-        if probabilities is None and self.needs_probabilities:
+        if own is None and self.needs_probabilities:
             yield "modulate.kind", f"{self.kind} {UNKNOWN}"
-        never = np.zeros(0, np.int64) if probabilities is None else np.flatnonzero(self.known(probabilities) == 0)
-        if probabilities is not None and never.size:
-            example = f"client {never[0]} (p = {probabilities[never[0]]:g}) stays below the cutoff in every round"
-            total = f"{len(never)} of {len(probabilities)} clients could never participate"
+        never = np.zeros(0, np.int64) if own is None else np.flatnonzero(self.known(own) == 0)
+        if own is not None and never.size:
+            example = f"client {never[0]} (p = {own[never[0]]:g}) stays below the cutoff in every round"
+            total = f"{len(never)} of {len(own)} clients could never participate"
             yield "modulate.cutoff", f"{example}, and {total}; lower the cutoff, or raise the probabilities"
 
     def over(self, process: Process, world: World) -> ModulatedProcess:

@@ -107,16 +107,16 @@ def read_schedule(path: str | Path) -> SavedSchedule:
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
     try:
-        before = read_signature(os.fspath(path))
+        initial_signature = read_signature(os.fspath(path))
         with zipfile.ZipFile(path) as archive:
-            return _validate(path, archive, before)
+            return _validate(path, archive, initial_signature)
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except _UNREADABLE as error:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
 
 
-def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSchedule:
+def _validate(path: Path, archive: zipfile.ZipFile, initial_signature: Signature) -> SavedSchedule:
     if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
         SCHEDULE_FORMAT.check(int(_read_scalar(archive, KEY)), path)
     if "step_s.npy" in archive.namelist():
@@ -142,7 +142,7 @@ def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedS
     if padding_bits:
         raise ScenarioError(f"{path}: the matrix marks clients that do not exist (the last client is {clients - 1})")
     matrix = _load_matrix(path, archive, start, (rounds, row_bytes))
-    return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, before)
+    return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, initial_signature)
 
 
 def _read_scalar(archive: zipfile.ZipFile, name: str) -> Any:

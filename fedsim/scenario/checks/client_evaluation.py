@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.core.client_work import OwnWork
 from fedsim.metrics.registry import get_metric_definition
 from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.sections import Evaluate
+from fedsim.task import LearningTask
 
 KEY = ("evaluate", "clients")
 
 
 @about("evaluate.personal_epochs", "evaluate.last_seen", "evaluate.held_out")
-def check_personal_epochs(evaluate: Any) -> Found:
+def check_personal_epochs(evaluate: Evaluate) -> Found:
     """Require `evaluate.clients` if an option is set that extends per-client evaluation, such as `held_out`."""
     if evaluate.clients is None:
         key = next(key for key in ("personal_epochs", "last_seen", "held_out") if getattr(evaluate, key))
@@ -20,7 +23,7 @@ def check_personal_epochs(evaluate: Any) -> Found:
 
 
 @about("evaluate.clients")
-def check_evaluated_clients(evaluate: Any, data: Any) -> Found:
+def check_evaluated_clients(evaluate: Evaluate, data: Any) -> Found:
     """Reject per-client evaluation if the dataset has no examples, or has fewer clients than are requested."""
     if data.dataset == "quadratic":
         yield KEY, "quadratic has no examples to evaluate clients on; test_loss is the objective itself"
@@ -33,21 +36,21 @@ def check_evaluated_clients(evaluate: Any, data: Any) -> Found:
 
 
 @about("evaluate.clients")
-def check_global_model_exists(evaluate: Any, strategy: Any) -> Found:
+def check_global_model_exists(evaluate: Evaluate, strategy: Any) -> Found:
     """Reject per-client evaluation in decentralized (gossip) training, which has no global model."""
     if strategy.name == "gossip":
         yield KEY, "gossip has no global model; the nodes' models are reported as node_accuracy_mean and similar"
 
 
 @about("evaluate.clients")
-def check_metric_exists(evaluate: Any, task: Any) -> Found:
+def check_metric_exists(evaluate: Evaluate, task: LearningTask | None) -> Found:
     """Require at least one entry in `task.metrics` for per-client evaluation, which uses the first one."""
     if task is not None and task.metrics == ():
         yield KEY, "uses the first of task.metrics, which is empty; add a metric"
 
 
 @about("evaluate.clients")
-def check_evaluation_custom_training(evaluate: Any, client: Any) -> Found:
+def check_evaluation_custom_training(evaluate: Evaluate, client: LocalWork) -> Found:
     """Reject per-client evaluation with a Flower app, and fine-tuning before evaluation with custom training."""
     if client.app is not None:
         yield KEY, "is not available with a Flower app, whose clients load their own examples instead of `data`"
@@ -64,7 +67,7 @@ def check_held_out_arrivals(server: Any) -> Found:
 
 
 @about("stop.metric")
-def check_stop_client_metric(evaluate: Any, stop: Any, personal: Any, model: Any, client: Any) -> Found:
+def check_stop_client_metric(evaluate: Evaluate, stop: Any, personal: Any, model: Any, client: LocalWork) -> Found:
     """Reject early stopping on a per-client metric if the evaluation that computes it is not enabled."""
     metric = get_metric_definition(stop.metric)
     personalized = personal is not None or model.private_patterns or model.buffer_mode == "local"
@@ -76,7 +79,7 @@ def check_stop_client_metric(evaluate: Any, stop: Any, personal: Any, model: Any
 
 
 @about("validation")
-def check_validation_split(validation: Any, data: Any, client: Any) -> Found:
+def check_validation_split(validation: Any, data: Any, client: LocalWork) -> Found:
     """Reject a validation split if fedsim has no training examples from which to hold it out."""
     if data.dataset == "quadratic":
         yield ("validation",), "quadratic has no examples to hold out; test_loss is the objective itself"

@@ -14,6 +14,8 @@ import numpy.typing as npt
 from fedsim import optimizers
 from fedsim.core import LocalWork, ScenarioError, Strategy, World
 from fedsim.core.clusters import ClusterRule
+from fedsim.participation import Participation
+from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.strategy.clusters import check_inner_rules
 from fedsim.scenario.checks.triggers import Found, about, get_defaults, list_checks
 from fedsim.scenario.messages import did_you_mean
@@ -77,7 +79,7 @@ def ask_config(section: str, config: Any, context: Any, check: Callable[[Any], A
 
 
 @about("participation")
-def check_participation_fits_population(data: Any, participation: Any, folder: str) -> Found:
+def check_participation_fits_population(data: Any, participation: Participation, folder: str) -> Found:
     """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
     if data.num_clients is not None:
         world = World(0, data.num_clients, folder=folder)
@@ -85,7 +87,9 @@ def check_participation_fits_population(data: Any, participation: Any, folder: s
 
 
 @about("strategy.needs_probabilities()", each=True)
-def check_probabilities_are_known(data: Any, participation: Any, devices: Any, strategy: Any, folder: str) -> Found:
+def check_probabilities_are_known(
+    data: Any, participation: Participation, devices: Devices | None, strategy: Any, folder: str
+) -> Found:
     """Reject a strategy that needs the clients' true participation probabilities if these are unknown."""
     if devices is not None and devices.can_drop_clients:
         reason = "the probability of replying in time also depends on the devices"
@@ -98,7 +102,7 @@ def check_probabilities_are_known(data: Any, participation: Any, devices: Any, s
     yield ("strategy", "probabilities"), text
 
 
-def _are_probabilities_unknown(data: Any, participation: Any, folder: str) -> bool:
+def _are_probabilities_unknown(data: Any, participation: Participation, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
         return participation.kind in ("schedule", "trace")
@@ -115,7 +119,7 @@ def _make_placeholder_labels(num_clients: int) -> npt.NDArray[np.int64]:
     return np.ones((num_clients, 2), np.int64)
 
 
-def _get_process_probabilities(participation: Any, world: World) -> Any:
+def _get_process_probabilities(participation: Participation, world: World) -> Any:
     try:
         return participation.process(world).probabilities
     except ScenarioError:  # This separate error is reported when the run is assembled.
@@ -123,7 +127,7 @@ def _get_process_probabilities(participation: Any, world: World) -> Any:
 
 
 @about("client")
-def check_client_optimizer(client: Any) -> Found:
+def check_client_optimizer(client: LocalWork) -> Found:
     """Check that the client optimizer exists and that no option of another optimizer is set."""
     yield from ((("client", key), message) for key, message in _check_optimizer(client))
 
@@ -134,17 +138,17 @@ def _check_optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
-    own, problems = optimizers.options(known[client.optimizer]), []
+    own_options, problems = optimizers.options(known[client.optimizer]), []
     for key in dict.fromkeys(name for cls in known.values() for name in optimizers.options(cls)):
-        if key not in own and getattr(client, key) != defaults[key]:
+        if key not in own_options and getattr(client, key) != defaults[key]:
             owners = [owner for owner, cls in known.items() if key in optimizers.options(cls)]
             listed = " and ".join(part for part in (", ".join(owners[:-1]), owners[-1]) if part)
-            problems.append((key, f"is an option of {listed}; {client.optimizer} takes {', '.join(own)}"))
+            problems.append((key, f"is an option of {listed}; {client.optimizer} takes {', '.join(own_options)}"))
     return (*problems, *optimizers.chosen(client).problems())
 
 
 @about("client")
-def check_client_fits_float32(client: Any) -> Found:
+def check_client_fits_float32(client: LocalWork) -> Found:
     """Reject `client:` settings that would become zero or infinite in float32, the precision of training."""
     yield from check_float32_range(client, ("client",))
 

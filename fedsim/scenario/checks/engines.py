@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.scenario.checks.triggers import Found, about
-from fedsim.scenario.sections import DEFAULT_NODES
+from fedsim.scenario.sections import DEFAULT_NODES, MemoryOptions
 from fedsim.strategies.shorthands.fedprox import FedProx
 
 
@@ -37,7 +38,7 @@ def check_flower_gossip(engine: Any, strategy: Any) -> Found:
 
 
 @about("engine.kind=flower")
-def check_flower_memory_tier(engine: Any, memory: Any) -> Found:
+def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> Found:
     """Reject `memory.tier: disk` on Flower's engine, which keeps stored client updates in its `Context` objects."""
     if memory.tier == "disk":
         yield (
@@ -78,7 +79,7 @@ def check_stock_checkpoint(strategy: Any, checkpoint: Any) -> Found:
 
 
 @about("strategy.name=stock")
-def check_stock_proximal_mu(strategy: Any, client: Any) -> Found:
+def check_stock_proximal_mu(strategy: Any, client: LocalWork) -> Found:
     """Reject a `client.proximal_mu` that Flower's FedProx would override with the value in its messages."""
     sent = strategy.proximal_mu
     if sent is not None and client.proximal_mu not in (0.0, sent):
@@ -87,7 +88,7 @@ def check_stock_proximal_mu(strategy: Any, client: Any) -> Found:
 
 
 @about("client.proximal_mu", each=True)
-def check_fedprox_has_one_mu(strategy: Any, client: Any) -> Found:
+def check_fedprox_has_one_mu(strategy: Any, client: LocalWork) -> Found:
     """Reject `client.proximal_mu` with the FedProx strategy, because the two proximal terms would add up."""
     if isinstance(strategy.rule, FedProx):
         text = (
@@ -97,7 +98,7 @@ def check_fedprox_has_one_mu(strategy: Any, client: Any) -> Found:
 
 
 @about("client.carry_batches")
-def check_stock_carry_batches(strategy: Any, client: Any) -> Found:
+def check_stock_carry_batches(strategy: Any, client: LocalWork) -> Found:
     """Reject `client.carry_batches` with Flower's built-in strategies, whose clients keep no state between rounds."""
     if strategy.name == "stock":
         yield ("client", "carry_batches"), "clients of a built-in Flower strategy keep no state; remove this key"

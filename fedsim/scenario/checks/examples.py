@@ -5,7 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.data.table import Table
+from fedsim.participation import Participation
 from fedsim.scenario.checks.consistency import ask_config, check_float32_range
 from fedsim.scenario.checks.probe import walk_processes
 from fedsim.scenario.checks.triggers import Found, about
@@ -28,7 +30,7 @@ def check_quadratic_needs_point(data: Any, model: Any) -> Found:
 
 
 @about("data.dataset=quadratic")
-def check_quadratic_has_no_batches(client: Any) -> Found:
+def check_quadratic_has_no_batches(client: LocalWork) -> Found:
     """Reject mixed precision, gradient accumulation and activation checkpointing for the `quadratic` dataset."""
     if client.memory_option is not None:
         yield ("client", client.memory_option), "does not apply to the dataset quadratic; remove this key"
@@ -50,7 +52,7 @@ def check_point_dimension(data: Any, model: Any) -> Found:
 
 
 @about("data.dataset=quadratic")
-def check_participation_labels(data: Any, participation: Any) -> Found:
+def check_participation_labels(data: Any, participation: Participation) -> Found:
     """Reject participation probabilities that depend on class labels if the dataset has no labels."""
     distributions = (
         getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation)
@@ -99,7 +101,7 @@ def check_image_size(data: Any, model: Any) -> Found:
 
 
 @about("model.convolves", "data.normalise", "client.augment")
-def check_channels_first(data: Any, model: Any, client: Any, folder: str) -> Found:
+def check_channels_first(data: Any, model: Any, client: LocalWork, folder: str) -> Found:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
     if hasattr(data, "image_problems_in"):
         yield from ask_config("data", data, folder, data.image_problems_in)
@@ -128,7 +130,7 @@ def check_normalization_channels(data: Any) -> Found:
 
 
 @about("client.augment")
-def check_augmentation(data: Any, client: Any) -> Found:
+def check_augmentation(data: Any, client: LocalWork) -> Found:
     """Reject data augmentation for datasets without images. Datasets from files are checked when they are loaded."""
     if data.dataset in ("synthetic", "quadratic"):
         yield ("client", "augment"), f"needs images, and {data.dataset} has none; remove this key"

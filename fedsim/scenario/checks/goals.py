@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.metrics.registry import check_rankable, check_target_range, get_metric_definition
+from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import Found, about
+from fedsim.task import LearningTask
 
 
 def _is_task_metric(name: str) -> bool:
@@ -14,7 +16,7 @@ def _is_task_metric(name: str) -> bool:
 
 
 @about("stop.metric")
-def check_stop_metric(stop: Any, task: Any) -> Found:
+def check_stop_metric(stop: Any, task: LearningTask | None) -> Found:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
     task_metrics = () if task is None else task.metrics or ()
     measured = {f"test_{metric.name}" for metric in task_metrics}
@@ -33,7 +35,7 @@ def check_stop_metric(stop: Any, task: Any) -> Found:
 
 
 @about("stop")
-def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Any) -> Found:
+def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Devices | None) -> Found:
     """Reject an early stopping condition on a quantity that this dataset, strategy or device setting never measures."""
     quadratic, gossip = data.dataset == "quadratic", strategy.name == "gossip"
     reason = None

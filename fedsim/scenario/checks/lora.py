@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.models.lora import find_lora
 from fedsim.models.starting import Weights
 from fedsim.scenario.checks.triggers import Found, about
@@ -63,7 +64,7 @@ def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
 
 
 @about("model.lora")
-def check_paused_factor_with_custom_work(model: Any, client: Any) -> Found:
+def check_paused_factor_with_custom_work(model: Any, client: LocalWork) -> Found:
     """Reject user-defined local training with a LoRA method that freezes one of the two factors in each round."""
     lora = find_lora(model)
     if lora is not None and lora.variant.paused(1) and not client.ours:
@@ -72,7 +73,7 @@ def check_paused_factor_with_custom_work(model: Any, client: Any) -> Found:
 
 
 @about("model.lora", each=True)
-def check_private_factor(model: Any, strategy: Any, client: Any) -> Found:
+def check_private_factor(model: Any, strategy: Any, client: LocalWork) -> Found:
     """Reject gossip and zeroth-order training for a LoRA method that keeps one factor on the clients."""
     lora = find_lora(model)
     if lora is None or lora.variant.private is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.scenario.checks.triggers import Found, about
 
 
@@ -16,7 +17,7 @@ def check_personalization_has_server(personal: Any, strategy: Any) -> Found:
 
 
 @about("personal")
-def check_personalization_training(personal: Any, client: Any) -> Found:
+def check_personalization_training(personal: Any, client: LocalWork) -> Found:
     """Reject custom local training with a method that changes the local steps."""
     if personal.changes_training and not client.ours:
         key = "work" if client.app is None else "app"

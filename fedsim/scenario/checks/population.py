@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.core import World
+from fedsim.participation import Participation
+from fedsim.participation.devices import Devices
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.redraw import is_independent_bernoulli
 from fedsim.participation.select import Select
@@ -31,7 +33,9 @@ def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Fou
 
 
 @about("devices")
-def check_devices_fit_population(data: Any, participation: Any, devices: Any, folder: str) -> Found:
+def check_devices_fit_population(
+    data: Any, participation: Participation, devices: Devices | None, folder: str
+) -> Found:
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
         return
@@ -44,7 +48,7 @@ def check_devices_fit_population(data: Any, participation: Any, devices: Any, fo
 
 
 @about("strategy.needs_coins()", each=True)
-def check_participation_is_independent(participation: Any, devices: Any, strategy: Any) -> Found:
+def check_participation_is_independent(participation: Participation, devices: Devices | None, strategy: Any) -> Found:
     """Reject a strategy option that assumes independent client participation if the scenario does not have it."""
     option = strategy.needs_coins()
     if devices is not None and devices.can_drop_clients:

@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.core import ClientDots, Cohort, Dot, FedsimError, Population, Rule
 from fedsim.core.sums import DELTA, LOST
 from fedsim.participation import Participation
+from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 
 
@@ -22,7 +23,7 @@ def check_probe_has_rule(probe: Any, strategy: Any) -> Found:
 
 
 @about("probe")
-def check_probe_participation(probe: Any, participation: Any) -> Found:
+def check_probe_participation(probe: Any, participation: Participation) -> Found:
     """Require random participation for the bias and variance probe, which resamples the participants of a round."""
     fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
     if fixed:
@@ -31,7 +32,7 @@ def check_probe_participation(probe: Any, participation: Any) -> Found:
 
 
 @about("probe")
-def check_probe_devices(probe: Any, devices: Any) -> Found:
+def check_probe_devices(probe: Any, devices: Devices | None) -> Found:
     """Reject deadlines and over-selection with the bias and variance probe, which does not simulate them."""
     if devices is not None and devices.can_drop_clients:
         text = "cannot be used with devices.deadline_s or devices.invite, which change the distribution of cohorts"

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.scenario.checks.consistency import LARGEST
 from fedsim.scenario.checks.triggers import Found, about
 
 
 @about("client.lr_decay", "client.schedule")
-def check_client_schedule(client: Any, rounds: Any) -> Found:
+def check_client_schedule(client: LocalWork, rounds: int) -> Found:
     """Reject a growing client learning rate that overflows float32 by the last step."""
     try:
         last = client.rate(rounds, client.local_steps or 1)
@@ -22,7 +23,7 @@ def check_client_schedule(client: Any, rounds: Any) -> Found:
 
 
 @about("strategy.server_schedule", each=True)
-def check_server_schedule(strategy: Any, rounds: Any) -> Found:
+def check_server_schedule(strategy: Any, rounds: int) -> Found:
     """Reject a server learning rate schedule that counts local steps or grows beyond the range of float32."""
     if strategy.server_schedule.by == "step":
         text = "cannot count local steps, because the server takes one step per round; use `round`"

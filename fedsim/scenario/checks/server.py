@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import Rule, World
+from fedsim.core import LocalWork, Rule, World
 from fedsim.models.lora import find_lora
+from fedsim.participation import Participation
+from fedsim.participation.devices import Devices
+from fedsim.participation.faults import Faults
 from fedsim.scenario.checks.absence import explain_absence
 from fedsim.scenario.checks.consistency import ask_config
 from fedsim.scenario.checks.triggers import Found, about
@@ -30,7 +33,7 @@ def check_arrivals_cover_rounds(server: Any, rounds: int) -> Found:
 
 
 @about(BUFFERED)
-def check_updates_can_arrive(server: Any, devices: Any, faults: Any) -> Found:
+def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Faults | None) -> Found:
     """Reject over-selection with an asynchronous server, and injected faults that lose every update."""
     if devices is not None and devices.invite > 1:
         yield (
@@ -44,7 +47,13 @@ def check_updates_can_arrive(server: Any, devices: Any, faults: Any) -> Found:
 
 @about(BUFFERED)
 def check_some_client_delivers(
-    seed: int, data: Any, server: Any, participation: Any, devices: Any, client: Any, folder: str
+    seed: int,
+    data: Any,
+    server: Any,
+    participation: Participation,
+    devices: Devices | None,
+    client: LocalWork,
+    folder: str,
 ) -> Found:
     """Reject availability and deadlines under which an asynchronous server would never receive an update."""
     if not server.is_simulated or data.num_clients is None:

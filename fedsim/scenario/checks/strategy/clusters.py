@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from fedsim.core import LocalWork
 from fedsim.core.clusters import ClusterRule
 from fedsim.scenario.checks.triggers import Found, about
 
@@ -31,7 +32,7 @@ def check_clusters_engine(engine: Any, strategy: Any) -> Found:
 
 
 @about("client.app")
-def check_clusters_app(client: Any, strategy: Any) -> Found:
+def check_clusters_app(client: LocalWork, strategy: Any) -> Found:
     """Reject a Flower app if clients are assigned to clusters by their training loss, which fedsim cannot compute."""
     if isinstance(strategy, ClusterRule) and strategy.starts > 1:
         yield (

@@ -8,14 +8,20 @@ from typing import Any
 import numpy as np
 
 from fedsim.conformance.play import Problem, play
-from fedsim.core import Correction, FedsimError, Rule
+from fedsim.core import Correction, FedsimError, LocalWork, Rule
 from fedsim.core.contracts import Setting
+from fedsim.participation import Participation
+from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import Found, about, trial_population_size
+from fedsim.scenario.sections import MemoryOptions
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.task import LearningTask
 
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
-def check_correction_fits(strategy: Any, client: Any, participation: Any, memory: Any) -> Found:
+def check_correction_fits(
+    strategy: Any, client: LocalWork, participation: Participation, memory: MemoryOptions
+) -> Found:
     """Check that a client drift correction works with the aggregation rule, local training and participation."""
     correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
     if correction is None:  # Gossip strategies have an unrelated option with the same name.
@@ -28,7 +34,9 @@ def check_correction_fits(strategy: Any, client: Any, participation: Any, memory
 
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
-def check_full_participation(strategy: Any, participation: Any, devices: Any, on_client_error: Any) -> Found:
+def check_full_participation(
+    strategy: Any, participation: Participation, devices: Devices | None, on_client_error: str
+) -> Found:
     """Require full participation for a client drift correction that needs every client in every round."""
     correction = _get_full_participation_correction(strategy)
     if correction is None:
@@ -87,7 +95,7 @@ def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
 
 
 @about("strategy.informed", each=True)
-def check_fisher_information(strategy: Any, task: Any, client: Any) -> Found:
+def check_fisher_information(strategy: Any, task: LearningTask | None, client: LocalWork) -> Found:
     """Require a likelihood loss and access to the clients' data for strategies that use Fisher information."""
     loss = None if task is None else task.loss
     if loss is not None and not loss.informs:

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from fedsim.core import LocalWork
+from fedsim.participation.devices import Devices
+from fedsim.participation.faults import Faults
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.uniform import Uniform
@@ -16,7 +19,7 @@ NOISE, DELTA = ("strategy", "server_noise"), ("strategy", "dp_delta")
 
 
 @about("client.clip_update")
-def check_clipping_has_server(client: Any, strategy: Any) -> Found:
+def check_clipping_has_server(client: LocalWork, strategy: Any) -> Found:
     """Reject update clipping in gossip, where clients exchange models."""
     if strategy.name == "gossip":
         yield ("client", "clip_update"), "clips updates sent to a server, but gossip clients send models; remove it"
@@ -35,7 +38,7 @@ def check_sensitivity_is_known(strategy: Any) -> Found:
 
 
 @about("strategy.server_noise", each=True)
-def check_noise_has_a_scale(strategy: Any, client: Any) -> Found:
+def check_noise_has_a_scale(strategy: Any, client: LocalWork) -> Found:
     """Require a clipping norm for differential privacy noise, because the noise is a multiple of that norm."""
     if client.clip_update is None:
         yield NOISE, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
@@ -57,19 +60,21 @@ def check_noise_can_be_accounted(strategy: Any) -> Found:
 
 
 @about("strategy.dp_delta", each=True)
-def check_every_sampled_client_replies(strategy: Any, devices: Any, faults: Any, on_client_error: Any) -> Found:
+def check_every_sampled_client_replies(
+    strategy: Any, devices: Devices | None, faults: Faults | None, on_client_error: str
+) -> Found:
     """Reject privacy accounting if sampled clients can drop out, because of deadlines, faults or errors."""
     if devices is not None or faults is not None or on_client_error == "drop":
         yield DELTA, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
 
 
 @about("strategy.dp_delta", each=True)
-def check_accounting_applies(strategy: Any, participation: Any, client: Any, model: Any) -> Found:
+def check_accounting_applies(strategy: Any, participation: Any, client: LocalWork, model: Any) -> Found:
     """Reject settings for which the reported privacy budget (epsilon) would not be a valid bound."""
     yield from ((DELTA, text) for text in unmet_assumptions(strategy, participation, client, model))
 
 
-def unmet_assumptions(strategy: Any, participation: Any, client: Any, model: Any) -> Iterator[str]:
+def unmet_assumptions(strategy: Any, participation: Any, client: LocalWork, model: Any) -> Iterator[str]:
     """Yield an error message for each assumption of the privacy accountant that a scenario violates."""
     yield from _check_sampling(strategy, participation)
     if getattr(model, "buffers", None) == "local":
@@ -87,7 +92,7 @@ def unmet_assumptions(strategy: Any, participation: Any, client: Any, model: Any
         )
 
 
-def _find_client_state_key(client: Any) -> str | None:
+def _find_client_state_key(client: LocalWork) -> str | None:
     """Return the key under `client:` that lets clients keep state between rounds, or None."""
     if client.carry_batches:
         return "carry_batches"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.sections import MemoryOptions
 
 
 def _keeps_own_models(strategy: Any) -> bool:
@@ -12,7 +13,7 @@ def _keeps_own_models(strategy: Any) -> bool:
 
 
 @about("memory.dtype", each=True)
-def check_own_models_are_exact(strategy: Any, memory: Any) -> Found:
+def check_own_models_are_exact(strategy: Any, memory: MemoryOptions) -> Found:
     """Reject a `memory.dtype` below float32 if clients store their own models, which it would round repeatedly."""
     if _keeps_own_models(strategy):
         yield ("memory", "dtype"), f"{strategy.name} stores the clients' models and needs float32, got {memory.dtype}"
