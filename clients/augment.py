@@ -1,7 +1,7 @@
-"""Reproducible image augmentation, applied as the batches are read.
+"""Reproducible image augmentation (random crops and flips), applied to training batches as they are read.
 
-The random draws for an example depend only on (seed, round, client, step, position), where the position is the
-example's index within its client. The result is therefore the same in any lane, on the CPU and on a GPU.
+The random numbers for an image depend only on the seed, the round, the client, the local step and the image's index
+within the client's data. The result is therefore the same on a CPU and on a GPU, and however clients are batched.
 """
 
 from __future__ import annotations
@@ -29,58 +29,72 @@ PADDING = 4
 
 @dataclass(frozen=True)
 class RoundAugmenter:
-    """The augmentations of one round. `names` are keys of `AUGMENTATIONS` and are applied in the given order."""
+    """Applies the configured image augmentations to the training batches of one round.
+
+    `names` are keys of `AUGMENTATIONS`, such as "crop" and "flip". They are applied in the given order.
+    """
 
     names: tuple[str, ...]
     seed: int
     round: int
 
     def apply(self, x: Tensor, clients: Ids, first: int, positions: Integers, black: Tensor | None = None) -> Tensor:
-        """Augment the images x (clients, steps, batch, channels, height, width), starting at local step `first`.
+        """Return augmented copies of the training images of several clients and local steps.
 
-        `positions` (clients, steps, batch) are the examples' indices within their clients. `black` (c, 1, 1) is the
-        value of a black pixel after standardization, or None if that value is 0.
+        Parameters
+        ----------
+        x : the images, (clients, steps, batch, channels, height, width).
+        clients : the client IDs.
+        first_step : the index of the first local step in `x`.
+        positions : each image's index within its client's data, (clients, steps, batch).
+        black : the value of a black pixel after standardization, (channels, 1, 1). None means 0.
         """
         steps = np.arange(first, first + positions.shape[1])[None, :, None]
         flat = x.reshape(-1, *x.shape[3:])
         for name in self.names:
             key = rng.digest(self.seed, f"augment.{name}", self.round)
             # Every augmentation gets two random numbers per image, so that all have the same signature.
-            here = [rng.uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
-            flat = AUGMENTATIONS[name](flat, here, black)
+            draws = [rng.uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
+            flat = AUGMENTATIONS[name](flat, draws, black)
         return flat.view(x.shape)
 
 
 def crop(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
-    """Pad images (n, c, h, w) with 4 black pixels on each side, and crop them to h x w at a uniform random offset.
+    """Pad each image with 4 black pixels on every side, and crop it to its original size at a random offset.
 
-    This equals torchvision's `RandomCrop(h, padding=4)` applied before standardization.
+    `x` has the shape (images, channels, height, width). This equals torchvision's `RandomCrop(height, padding=4)`
+    applied before standardization.
     """
     height, width = x.shape[2:]
     top, left = (_to_device_of(x, (u * (2 * PADDING + 1)).astype(np.int64)) for u in draws)
-    wide = pad(x, [PADDING] * 4)
+    padded = pad(x, [PADDING] * 4)
     if black is not None:
         # `pad` fills with 0, which is not black after standardization.
-        wide = torch.where(pad(torch.ones_like(x[:1], dtype=torch.bool), [PADDING] * 4), wide, black)
+        padded = torch.where(pad(torch.ones_like(x[:1], dtype=torch.bool), [PADDING] * 4), padded, black)
     rows = (top[:, None] + torch.arange(height, device=x.device))[:, None, :, None]
     columns = (left[:, None] + torch.arange(width, device=x.device))[:, None, None, :]
     image, channel = (torch.arange(n, device=x.device) for n in x.shape[:2])
-    return wide[image[:, None, None, None], channel[None, :, None, None], rows, columns]  # four indices that broadcast
+    return padded[
+        image[:, None, None, None], channel[None, :, None, None], rows, columns
+    ]  # four indices that broadcast
 
 
 def crop_mean(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
-    """Like `crop`, but pad with 0, the mean color. This equals `RandomCrop` applied after standardization."""
+    """Pad each standardized image with 0 (the mean color), and crop it to its original size at a random offset.
+
+    This equals torchvision's `RandomCrop` applied after standardization.
+    """
     return crop(x, draws, None)
 
 
 def flip(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
-    """Return images (n, c, h, w), each mirrored left to right with probability 1/2."""
+    """Mirror each image of a batch (images, channels, height, width) left to right with probability 1/2."""
     mirrored = _to_device_of(x, draws[0] < 0.5)
     return torch.where(mirrored[:, None, None, None], x.flip(3), x)
 
 
 def _to_device_of(x: Tensor, array: npt.NDArray[Any]) -> Tensor:
-    """Return an array as a tensor on the device of `x`, without waiting for a GPU."""
+    """Copy a NumPy array to the device of the tensor `x`, without making the CPU wait for a GPU."""
     tensor = torch.from_numpy(array)
     return tensor.pin_memory().to(x.device, non_blocking=True) if x.is_cuda else tensor
 

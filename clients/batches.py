@@ -1,7 +1,9 @@
-"""Draw the mini-batches of local training for all clients of a lane (a group of clients that train together).
+"""Draw the mini-batches of local training for several clients at once.
 
-A client's batches depend only on (seed, round, client) and its number of examples, never on the other clients in
-the lane.
+A client's batches depend only on the seed, the round, the client's ID and its number of examples. They never depend
+on which other clients train at the same time.
+
+In the shapes of this module, C is the number of clients, K the number of local steps and B the batch size.
 """
 
 from __future__ import annotations
@@ -19,16 +21,16 @@ Integers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, eq=False)
 class BatchSizes:
-    """The batch sizes of C clients over K steps, and totals derived from them. They are cached where they repeat.
+    """The size of each client's batch in each local step of a round, and totals derived from these sizes.
 
     Attributes
     ----------
-    sizes : (C, K) the size of each batch; 0 after a client's last step. (1, K) if `alike`.
-    steps : (C,) or (1,) the number of steps of each client.
-    examples : (C,) or (1,) the number of examples that each client processes, including repeats.
-    active : for each step that any client takes, the number of rows of `sizes` that take it.
-    widths : the size of the largest batch of each step.
-    alike : whether all clients have the same sizes, which are then stored once.
+    sizes : (clients, steps) the size of each batch, or 0 after a client's last step. It has one row if `is_uniform`.
+    steps : the number of local steps for each row of `sizes`.
+    examples : the number of examples processed for each row of `sizes`, including repeats.
+    active_counts : for each step that any client takes, the number of rows of `sizes` that take it.
+    max_sizes : the size of the largest batch in each step.
+    is_uniform : whether all clients have the same batch sizes, which are then stored only once.
     """
 
     sizes: Integers
@@ -40,7 +42,7 @@ class BatchSizes:
 
     @classmethod
     def from_sizes(cls, sizes: Integers) -> BatchSizes:
-        """Compute the totals for batches of the given sizes."""
+        """Create a `BatchSizes` from an array of batch sizes with one row per client and one column per local step."""
         return cls(
             sizes,
             steps=(sizes > 0).sum(axis=1, dtype=np.int64),
@@ -52,29 +54,33 @@ class BatchSizes:
 
     @cached_property
     def example_weights(self) -> npt.NDArray[np.float32]:
-        """Each example's weight in its batch's mean loss: 1 / size, or 0 for padding. Float32 (C or 1, K, B)."""
-        inside = np.arange(max(self.widths, default=0)) < self.sizes[:, :, None]
+        """Each example's weight in the mean loss of its batch: 1 / batch size, or 0 for padding.
+
+        The shape is (clients, steps, batch), with a single row if all clients have the same batch sizes.
+        """
+        is_example = np.arange(max(self.widths, default=0)) < self.sizes[:, :, None]
         # Avoid dividing by 0; an empty batch is all padding anyway.
-        return np.divide(inside, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
+        return np.divide(is_example, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
 
     def select_clients(self, places: Integers) -> Integers:
-        """Return the batch sizes of the clients at these indices, (len(places), K)."""
+        """Return the batch sizes of the selected clients, with one row per client and one column per local step."""
         return self.sizes.repeat(len(places), axis=0) if self.alike else self.sizes[places]
 
     def get_client_sizes(self, place: int) -> list[int]:
-        """Return the batch sizes of the client at this index."""
+        """Return the size of each batch that one client trains on in this round."""
         return [int(size) for size in self.sizes[0 if self.alike else place] if size]
 
 
 @dataclass(frozen=True)
 class Batches:
-    """The batches of C clients over K steps, where K is the largest number of steps of any client.
+    """The mini-batches of several clients for one round, as indices into each client's examples.
 
     Attributes
     ----------
-    positions : (C, K, B) indices into each client's examples. A short batch is padded by repeating its last index.
-    cuts : the size of each batch.
-    round : the round for which the batches were drawn; that of the first client if they differ.
+    positions : the indices, (clients, steps, batch). The array has as many steps as the client that trains longest. A
+        short batch is padded by repeating its last index.
+    batch_sizes : the size of each batch without padding.
+    round : the round for which the batches were drawn. If the clients' rounds differ, this is the first client's.
     """
 
     positions: Integers
@@ -83,12 +89,12 @@ class Batches:
 
     @property
     def steps(self) -> Integers:
-        """The number of steps of each client, (C,)."""
+        """The number of local steps that each client takes in this round."""
         return np.full(len(self.positions), self.cuts.steps[0]) if self.cuts.alike else self.cuts.steps
 
     @property
     def examples(self) -> Integers:
-        """The number of examples that each client processes, including repeats, (C,)."""
+        """The number of examples that each client processes in this round, including repeats."""
         return np.full(len(self.positions), self.cuts.examples[0]) if self.cuts.alike else self.cuts.examples
 
     @cached_property
@@ -99,7 +105,7 @@ class Batches:
         return np.argsort(-self.cuts.steps, kind="stable")  # A stable sort keeps the order reproducible.
 
     def select_clients(self, order: Integers) -> Batches:
-        """Return the batches of the clients in another order."""
+        """Return the same mini-batches with the clients rearranged by the indices in `order`."""
         cuts = self.cuts if self.cuts.alike else BatchSizes.from_sizes(self.cuts.sizes[order])
         return Batches(self.positions[order], cuts, self.round)
 
@@ -107,7 +113,7 @@ class Batches:
 def count_processed_examples(work: LocalWork, counts: Integers) -> Integers:
     """Return how many examples clients with `counts` examples process in a round, without drawing the batches."""
     if work.epochs is not None:
-        return _count_usable(work, counts) * work.epochs
+        return _count_usable_examples(work, counts) * work.epochs
     assert work.local_steps is not None
     return np.minimum(counts, work.step_examples) * work.local_steps
 
@@ -120,38 +126,48 @@ def draw(
     counts: Integers,
     taken: Integers | None = None,
 ) -> Batches:
-    """Draw one round's batches for C >= 1 clients that hold `counts` (C,) examples.
+    """Draw the mini-batches on which some clients train in one round.
 
-    Each client has an endless stream of examples: a sequence of seeded permutations of its data.
+    Each client reads from an endless sequence of examples, which consists of seeded permutations of its data.
 
-    - `local_epochs` cuts each permutation into batches of `batch_size`; the last batch may be short.
-    - `local_steps` cuts that many batches of min(batch_size, count) from the stream; a batch may span two permutations.
+    - `local_epochs` cuts each permutation into batches of `batch_size`. The last batch may be short.
+    - `local_steps` takes that many batches of min(batch_size, count) examples. A batch may span two permutations.
     - In both cases, `drop_last` skips the examples after the last full batch of each permutation.
     - A client whose examples fit into one batch is not shuffled, because shuffling would only change rounding.
     - A client without examples takes no steps.
-    - With `accumulate`, a batch holds the examples of all its parts.
+    - With gradient accumulation (`accumulate`), a batch holds the examples of all its parts.
 
-    By default every round starts a new stream. With `carry_batches` a client has one stream for the whole run and
-    continues where it stopped. `taken` (C,) is the number of rounds in which it has taken part; None means zero.
+    By default, every round starts a new sequence. With `carry_batches`, a client continues where it stopped.
 
-    `round` is one number, or one for each client (C,).
+    Parameters
+    ----------
+    work : the settings of local training.
+    seed : the run's seed.
+    round : the round number, or one round number per client.
+    clients : the IDs of at least one client.
+    counts : the number of examples of each of these clients.
+    completed_rounds : the number of rounds in which each client has taken part, for `carry_batches`. None means 0.
     """
     if not work.carry_batches and (counts == counts[0]).all():
         return _draw_equal_sized(work, seed, round, clients, counts)
     carried = np.zeros_like(counts) if taken is None else taken
-    starts, sizes, inside, first = _cut_streams(work, counts, carried if work.carry_batches else np.zeros_like(counts))
-    whole = counts <= work.step_examples
-    if whole.all():
-        return Batches(inside, BatchSizes.from_sizes(sizes), _get_first(round))
+    starts, sizes, offsets, first = _cut_into_batches(
+        work, counts, carried if work.carry_batches else np.zeros_like(counts)
+    )
+    fits_one_batch = counts <= work.step_examples
+    if fits_one_batch.all():
+        return Batches(offsets, BatchSizes.from_sizes(sizes), _get_first_round(round))
     key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest_rounds(seed, "batches", round)
-    stream, heads = _draw_streams(key, clients, counts, (starts + sizes).max(axis=1), ~whole, first)
-    positions = stream[starts[:, :, None] + inside + heads[:, None, None]]  # (C, K, B)
-    if whole.any():
-        positions = np.where(whole[:, None, None], inside, positions)  # Unshuffled clients have no stream.
-    return Batches(positions, BatchSizes.from_sizes(sizes), _get_first(round))
+    sequences, sequence_starts = _draw_example_sequences(
+        key, clients, counts, (starts + sizes).max(axis=1), ~fits_one_batch, first
+    )
+    positions = sequences[starts[:, :, None] + offsets + sequence_starts[:, None, None]]  # (C, K, B)
+    if fits_one_batch.any():
+        positions = np.where(fits_one_batch[:, None, None], offsets, positions)  # These clients are not shuffled.
+    return Batches(positions, BatchSizes.from_sizes(sizes), _get_first_round(round))
 
 
-def _get_first(round: int | Integers) -> int:
+def _get_first_round(round: int | Integers) -> int:
     return int(round[0]) if isinstance(round, np.ndarray) else round
 
 
@@ -160,51 +176,55 @@ def _draw_equal_sized(
 ) -> Batches:
     """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""
     count = int(counts[0])
-    places, cuts, length = _plan_one_client(work, count)
+    indices, cuts, length = _plan_client_batches(work, count)
     # A batch that holds all examples needs no shuffling.
     if count <= work.step_examples:
-        return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts, _get_first(round))
+        return Batches(np.broadcast_to(indices, (len(clients), *indices.shape)), cuts, _get_first_round(round))
     key = rng.digest_rounds(seed, "batches", round)
     epochs = [rng.permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
-    stream = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
-    return Batches(stream.take(places, axis=1), cuts, _get_first(round))
+    sequences = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
+    return Batches(sequences.take(indices, axis=1), cuts, _get_first_round(round))
 
 
 @lru_cache(maxsize=64)
-def _plan_one_client(work: LocalWork, count: int) -> tuple[Integers, BatchSizes, int]:
+def _plan_client_batches(work: LocalWork, count: int) -> tuple[Integers, BatchSizes, int]:
     """Plan the batches of a client with `count` examples, as indices into its shuffled sequence of examples.
 
-    Return the indices (steps, batch), the size of each batch, and the length of the sequence.
+    Return the indices (steps, batch), the size of each batch, and the required length of the sequence.
     """
-    starts, sizes, inside, _ = _cut_streams(work, np.array([count]), np.array([0]))
-    places = inside[0] if count <= work.step_examples else starts[0, :, None] + inside[0]
-    return places, BatchSizes.from_sizes(sizes), int((starts + sizes).max(initial=0))
+    starts, sizes, offsets, _ = _cut_into_batches(work, np.array([count]), np.array([0]))
+    indices = offsets[0] if count <= work.step_examples else starts[0, :, None] + offsets[0]
+    return indices, BatchSizes.from_sizes(sizes), int((starts + sizes).max(initial=0))
 
 
-def _count_usable(work: LocalWork, counts: Integers) -> Integers:
-    """Return how many examples of each permutation are used."""
+def _count_usable_examples(work: LocalWork, counts: Integers) -> Integers:
+    """Return how many of each client's examples are used per epoch. `drop_last` leaves out an incomplete batch."""
     full = np.maximum(np.minimum(counts, work.step_examples), 1)
     return counts // full * full if work.drop_last else counts
 
 
-def _cut_streams(work: LocalWork, counts: Integers, taken: Integers) -> tuple[Integers, Integers, Integers, Integers]:
-    """Cut each client's stream (its examples in shuffled order, repeated as needed) into batches.
+def _cut_into_batches(
+    work: LocalWork, counts: Integers, taken: Integers
+) -> tuple[Integers, Integers, Integers, Integers]:
+    """Cut each client's sequence of examples (shuffled, and repeated as needed) into mini-batches.
 
     Returns
     -------
-    starts : (C, K) the index in the stream at which each batch starts.
-    sizes : (C, K) the size of each batch.
-    offsets : (C, K, B) the indices of a batch's examples, relative to its start.
-    first : (C,) the number of the permutation that holds the first batch. The stream begins with this permutation.
+    starts : (clients, steps) the index in the sequence at which each batch starts.
+    sizes : (clients, steps) the size of each batch.
+    offsets : (clients, steps, batch) the indices of a batch's examples, relative to its start.
+    first : for each client, the number of the permutation with which its sequence begins.
     """
-    usable = _count_usable(work, counts)
+    usable = _count_usable_examples(work, counts)
     if work.local_steps is not None:
         full = np.minimum(counts, work.step_examples)[:, None]
-        each = np.maximum(usable, 1)[:, None]
+        epoch_length = np.maximum(usable, 1)[:, None]
         # The examples processed before each step (C, K), as complete permutations and the offset in the next one.
-        passes, within = np.divmod(full * (taken[:, None] * work.local_steps + np.arange(work.local_steps)), each)
+        passes, within = np.divmod(
+            full * (taken[:, None] * work.local_steps + np.arange(work.local_steps)), epoch_length
+        )
         first = passes[:, 0]
-        # Multiply by `counts`, because the stream also contains the examples that `drop_last` skips.
+        # Multiply by `counts`, because the sequence also contains the examples that `drop_last` skips.
         starts = (passes - first[:, None]) * counts[:, None] + within
         sizes = np.broadcast_to(full, starts.shape)
     else:
@@ -213,10 +233,10 @@ def _cut_streams(work: LocalWork, counts: Integers, taken: Integers) -> tuple[In
         per_epoch = -(-usable // work.step_examples)
         steps = np.arange(int(per_epoch.max(initial=0)) * work.epochs)
         epoch, batch = np.divmod(steps, np.maximum(per_epoch, 1)[:, None])
-        inside = batch * work.step_examples
-        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - inside, 0, work.step_examples), 0)
-        # Steps that a client does not take must not lengthen its stream.
-        starts = np.where(sizes > 0, epoch * counts[:, None] + inside, 0)
+        epoch_offsets = batch * work.step_examples
+        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - epoch_offsets, 0, work.step_examples), 0)
+        # Steps that a client does not take must not lengthen its sequence.
+        starts = np.where(sizes > 0, epoch * counts[:, None] + epoch_offsets, 0)
     last = np.maximum(sizes - 1, 0)[:, :, None]
     return starts, sizes, np.minimum(np.arange(int(sizes.max(initial=0))), last), first
 
@@ -225,7 +245,7 @@ _ENTRIES_PER_DRAW = 1 << 18
 """The number of permutation entries drawn per call: large enough to need few calls, small enough to stay in cache."""
 
 
-def _draw_streams(
+def _draw_example_sequences(
     key: rng.Key,
     clients: Integers,
     counts: Integers,
@@ -233,12 +253,10 @@ def _draw_streams(
     shuffled: npt.NDArray[np.bool_],
     first: Integers,
 ) -> tuple[Integers, Integers]:
-    """Draw each client's shuffled sequence of examples (its stream).
+    """Draw each client's shuffled sequence of examples, which consists of one random permutation per epoch.
 
-    Return all streams in one array, and the index (C,) at which each begins.
-
-    A stream begins with permutation number `first` (C,) and holds enough whole permutations for `lengths` (C,)
-    examples. Clients that are not shuffled have empty streams.
+    A client's sequence begins with permutation number `first` and has at least `lengths` examples. It is empty if the
+    client is not `shuffled`. Return all sequences in one array, and the index at which each client's begins.
     """
     epochs = np.where(shuffled, -(-lengths // np.maximum(counts, 1)), 0)
     rows = np.repeat(np.arange(len(clients)), epochs)  # One row per permutation, grouped by client.
@@ -247,11 +265,11 @@ def _draw_streams(
     chunk = max(1, _ENTRIES_PER_DRAW // width)
     parts = [np.zeros(0, np.int64)]
     for begin in range(0, len(rows), chunk):
-        some = slice(begin, begin + chunk)
-        here = rows[some]
-        keys = key[:, here] if isinstance(key, np.ndarray) else key
-        order = rng.permutations(keys, clients[here], counts[here], epoch[some])
+        chunk_slice = slice(begin, begin + chunk)
+        owners = rows[chunk_slice]
+        keys = key[:, owners] if isinstance(key, np.ndarray) else key
+        order = rng.permutations(keys, clients[owners], counts[owners], epoch[chunk_slice])
         # Remove the padding: all rows are as wide as the largest client's permutation.
-        parts.append(order[np.arange(order.shape[1]) < counts[here, None]])
+        parts.append(order[np.arange(order.shape[1]) < counts[owners, None]])
     sizes = epochs * counts
     return np.concatenate(parts), np.where(shuffled, np.cumsum(sizes) - sizes, 0)

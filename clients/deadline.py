@@ -1,7 +1,7 @@
-"""Enforce `client.timeout_s` with a timer signal in the process that trains.
+"""Interrupt local training that takes longer than `client.timeout_s`, by means of a timer signal.
 
-The timer works only in the main thread, which is where hosts train. It cannot interrupt native code that never
-returns to Python; in that case the driver kills the whole host on Ray.
+The timer works only in the main thread, which is where worker processes train. It cannot interrupt native code that
+never returns to Python. On Ray, the main process then kills the whole worker.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
     def on_alarm(signum: int, frame: FrameType | None) -> None:
         raise ClientTimeoutError(f"took longer than {seconds:g} s (client.timeout_s)")
 
-    before = signal.signal(signal.SIGALRM, on_alarm)
+    previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     # The timer repeats, because Python ignores exceptions raised in a destructor or a weak reference callback.
     signal.setitimer(signal.ITIMER_REAL, seconds, max(seconds, 0.1))
     try:
@@ -36,4 +36,4 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
     finally:
         # Stop the timer first: a late alarm could kill the process once the old handler is back.
         signal.setitimer(signal.ITIMER_REAL, 0.0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)

@@ -1,4 +1,4 @@
-"""Trains clients lane by lane, checks their updates, and isolates the clients that fail."""
+"""Train a round's clients, validate their updates, and report the clients that fail without stopping the others."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 
 
 METRIC_SUM_PREFIX, METRIC_COUNT_PREFIX = "told.", "telling."
-"""Prefixes of the statistics for a metric of custom training: its sum, and the number of clients that report it."""
+"""Key prefixes for a metric that custom training reports: for its sum, and for the number of clients that report it."""
 
 
 @dataclass(frozen=True)
 class DeliveryResult:
-    """The failures of a round, the statistics of the clients that delivered, and the time spent training."""
+    """The outcome of training some clients: which ones failed, summed statistics of the others, and the time taken."""
 
     failures: tuple[Failure, ...]
     statistics: dict[str, float]
@@ -50,10 +50,17 @@ class DeliveryResult:
 class UpdateDelivery:
     """Trains some clients for one round, and passes on only the valid updates.
 
-    A client that raises an error, takes longer than `timeout_s` or delivers values that are not finite is reported as a
-    failure and removed from its lane. The clients in `struck` have already failed and are not trained. `kept` holds the
-    optimizer states, `foreign` the inputs of custom training, `given` the strategy's inputs and `buffers` the local
-    buffers, as in `Trainer.train_lanes`.
+    A client is reported as a failure if it raises an error, takes longer than `timeout_s`, or returns NaN or infinity.
+
+    Attributes
+    ----------
+    faults : returns the faults to inject, or is None.
+    params : the starting model, or one row per client.
+    clients : the client IDs, in ascending order.
+    optimizer_state, buffers : the clients' optimizer states and local buffers, one row per client.
+    known_failures : the clients that have already failed in this round. They are not trained.
+    custom_inputs : the stored states and server vectors that custom training code receives.
+    build_adjustments : returns the strategy's changes to local training, such as a drift correction, for some clients.
     """
 
     trainer: Trainer
@@ -67,87 +74,90 @@ class UpdateDelivery:
     foreign: CustomWorkInputs | None = field(default=None, kw_only=True)
     given: Callable[[Ids], Given] | None = field(default=None, kw_only=True)
     buffers: npt.NDArray[np.float32] | None = field(default=None, kw_only=True)
-    _poisoned: Ids | None = field(default=None, init=False)
+    _nan_clients: Ids | None = field(default=None, init=False)
     _failures: list[Failure] = field(default_factory=list, init=False)
     _statistics: dict[str, float] = field(default_factory=lambda: defaultdict(float), init=False)
 
     @cached_property
     def remaining_clients(self) -> Ids:
-        """The clients that are trained: those that have not failed already or by an injected fault."""
+        """The IDs of the clients to train: all except those that failed earlier or are lost to an injected fault."""
         self._failures += self.struck
-        gone = [failure.client for failure in self.struck]
-        alive = np.setdiff1d(self.clients, gone) if gone else self.clients
+        failed = [failure.client for failure in self.struck]
+        alive = np.setdiff1d(self.clients, failed) if failed else self.clients
         if self.faults is not None and len(alive):
-            alive, self._poisoned = self._inject_faults(self.faults, alive)
+            alive, self._nan_clients = self._inject_faults(self.faults, alive)
         return alive
 
     def run(self, take: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> DeliveryResult:
-        """Train the clients, and call `take` with each checked lane in ascending order of clients.
+        """Train the clients in groups (lanes), and call `on_lane` with each group's valid results, in order of ID.
 
-        Pass `lanes` if the clients in `alive` are trained elsewhere, together with those of other nodes.
+        Pass the results as `lanes` if `remaining_clients` are trained elsewhere, batched with the clients of other
+        nodes.
         """
-        trained, train_s = self._train_lanes(self.remaining_clients, lanes), 0.0
+        trained, train_s = self._train_with_retries(self.remaining_clients, lanes), 0.0
         while True:
             began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `take`.
             lane = next(trained, None)
             train_s += perf_counter() - began
             if lane is None:
                 break
-            good = self._check(lane, self._poisoned)
-            if len(good.clients):
-                take(good)
+            valid = self._validate_updates(lane, self._nan_clients)
+            if len(valid.clients):
+                take(valid)
         self._failures.sort(key=lambda failure: failure.client)
         return DeliveryResult(tuple(self._failures), dict(self._statistics), train_s)
 
     def _inject_faults(self, faults: Faults, clients: Ids) -> tuple[Ids, Ids]:
         """Record the injected faults. Return the clients that still train, and those whose update becomes NaN."""
-        struck = faults(self.round, clients)
+        masks = faults(self.round, clients)
         alive = np.ones(len(clients), bool)
         for kind in ("crash", "message_loss"):
-            lost = struck[kind] & alive
+            lost = masks[kind] & alive
             self._failures.extend(Failure(int(c), kind, f"injected {kind}") for c in clients[lost])
             alive &= ~lost
-        return clients[alive], clients[alive & struck["nan"]]
+        return clients[alive], clients[alive & masks["nan"]]
 
-    def _train_lanes(self, clients: Ids, ready: Iterator[LaneResult] | None) -> Iterator[LaneResult]:
-        """Train lane by lane.
+    def _train_with_retries(self, clients: Ids, ready: Iterator[LaneResult] | None) -> Iterator[LaneResult]:
+        """Train the clients in groups, and yield each group's result. Record the clients that fail.
 
-        If a lane raises an error or times out, its clients are tried one at a time to find those that fail. The others
-        then train as if these had not been selected.
+        If a group raises an error or times out, its clients are tried one at a time to find those that fail. The others
+        then train as if the failing clients had not been selected.
         """
         pending = [clients]
         while pending:
             group = pending.pop(0)
-            done = 0
+            num_trained = 0
             try:
                 lanes = self.train_unchecked(group) if ready is None else ready
                 ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
-                    with enforce_deadline(self._compute_time_limit(len(group) - done)):
+                    with enforce_deadline(self._compute_time_limit(len(group) - num_trained)):
                         lane = next(lanes, None)
                     if lane is None:
                         break
                     yield lane
-                    done += len(lane.clients)
+                    num_trained += len(lane.clients)
             except Exception as error:
                 _raise_if_fatal(error)
-                rest = group[done:]  # The earlier lanes have been yielded.
+                rest = group[num_trained:]  # The earlier lanes have been yielded.
                 # Custom training runs one client at a time, so the error belongs to the next client.
                 if self.foreign is not None or len(rest) == 1:
                     self._failures.append(_describe_failure(int(rest[0]), error))
                     pending = [rest[1:], *pending] if len(rest) > 1 else pending
                     continue
                 # A trial has no side effects, because all randomness is keyed.
-                sound = [client for client in rest if self._try_training_alone(client)]
-                again = np.array(sound, np.int64)
+                healthy = [client for client in rest if self._try_training_alone(client)]
+                retry = np.array(healthy, np.int64)
                 # If the clients only fail together, they train one at a time.
-                pending = [*([again] if len(sound) < len(rest) else np.split(rest, len(rest))), *pending]
+                pending = [*([retry] if len(healthy) < len(rest) else np.split(rest, len(rest))), *pending]
 
-    def _compute_time_limit(self, left: int) -> float | None:
-        """Return how long the next lane may take."""
+    def _compute_time_limit(self, num_remaining: int) -> float | None:
+        """Return the seconds that the next group of clients may take to train, or None without `client.timeout_s`."""
         if self.timeout_s is None:
             return None
-        return self.timeout_s * max(1, min(left, self.trainer.group))  # A lane gets the time of all its clients.
+        return self.timeout_s * max(
+            1, min(num_remaining, self.trainer.group)
+        )  # A lane gets the time of all its clients.
 
     def _try_training_alone(self, client: int) -> bool:
         """Train one client as a trial. Return whether it succeeds, and record the failure if not."""
@@ -162,7 +172,7 @@ class UpdateDelivery:
         return True
 
     def train_unchecked(self, group: Ids) -> Iterator[LaneResult]:
-        """Train some of the clients, each with its own starting point, optimizer state and buffers if it has any."""
+        """Train some of the clients and yield their results, without injecting faults or validating the updates."""
         rows = self.clients.searchsorted(group)
         return self.trainer.train_lanes(
             self.params if self.params.ndim == 1 else self.params[rows],
@@ -174,17 +184,17 @@ class UpdateDelivery:
             foreign=self.foreign,
         )
 
-    def _check(self, lane: LaneResult, poisoned: Ids | None) -> LaneResult:
-        """Keep only the finite updates of the right length, and add them to the statistics."""
+    def _validate_updates(self, lane: LaneResult, nan_clients: Ids | None) -> LaneResult:
+        """Drop the client updates that have the wrong shape or are not finite, and add the others to the statistics."""
         deltas, size = lane.deltas, self.trainer.layout.size
         if deltas.shape != (len(lane.clients), size):
             text = f"the update has shape {deltas.shape[1:]}, expected ({size},)"
             self._failures.extend(Failure(int(c), "shape", text) for c in lane.clients)
             return lane.at(np.zeros(0, np.int64))
-        if poisoned is not None:
-            deltas[np.isin(lane.clients, poisoned)] = np.nan
+        if nan_clients is not None:
+            deltas[np.isin(lane.clients, nan_clients)] = np.nan
         # float64 holds the square of any float32, so a squared norm is finite if and only if the update is.
-        # From a GPU only these C numbers are downloaded.
+        # From a GPU only one number per client is downloaded.
         squares = np.asarray(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))
         square = float(squares.sum())
         if lane.buffers is not None or not isfinite(square):
@@ -203,32 +213,32 @@ class UpdateDelivery:
         return lane
 
     def _keep_finite_updates(self, lane: LaneResult, squares: Vector) -> tuple[LaneResult, Vector]:
-        """Return the part of a lane whose updates and buffers are finite, and record the others as failures."""
+        """Keep the clients whose update and buffers contain no NaN or infinity, and record the others as failures."""
         finite = np.isfinite(squares)
         if lane.buffers is not None:
             finite &= np.isfinite(lane.buffers).all(axis=1)
         if finite.all():
             return lane, squares
-        for place in np.flatnonzero(~finite):
-            moved = lane.deltas[place]
+        for row in np.flatnonzero(~finite):
+            update = lane.deltas[row]
             if lane.buffers is not None:
-                moved = np.concatenate([moved, lane.buffers[place]])
-            text = describe_nonfinite_entries(self.trainer.layout, np.asarray(moved))
-            self._failures.append(Failure(int(lane.clients[place]), "non-finite", text))
+                update = np.concatenate([update, lane.buffers[row]])
+            text = describe_nonfinite_entries(self.trainer.layout, np.asarray(update))
+            self._failures.append(Failure(int(lane.clients[row]), "non-finite", text))
         valid = np.flatnonzero(finite)
         return lane.at(valid), squares[valid]
 
 
 def _raise_if_fatal(error: Exception) -> None:
-    """Raise an error that is not the fault of a client, such as running out of GPU memory."""
+    """Raise `error` again if it must stop the run because no client is at fault, as when the GPU is out of memory."""
     if isinstance(error, (*gpu.FATAL, ExampleError)):
         raise error
-    if clear := gpu.explain_gpu_error(error, "while training"):
-        raise clear from error
+    if explained := gpu.explain_gpu_error(error, "while training"):
+        raise explained from error
 
 
 def _describe_failure(client: int, error: Exception) -> Failure:
-    """Describe a client's error: one line with the user's file and line number, followed by the traceback."""
+    """Convert a client's exception to a `Failure`, whose text gives the line in the user's code and the traceback."""
     if isinstance(error, ClientTimeoutError):
         return Failure(int(client), "timeout", str(error))
     trace = "".join(traceback.format_exception(error)).strip()

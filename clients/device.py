@@ -1,12 +1,12 @@
-"""Arrays on a GPU with NumPy's interface, so that nodes, sums and drift corrections are written once.
+"""GPU arrays with NumPy's interface, so that aggregation and drift corrections need only one implementation.
 
-On a CPU the updates of clients are NumPy arrays. On a GPU they are `DeviceArray`s, which implement NumPy's dispatch
+On a CPU, the updates of clients are NumPy arrays. On a GPU they are `DeviceArray`s, which implement NumPy's dispatch
 protocols (NEP 13 and NEP 18) with PyTorch, as CuPy does with its own kernels. An expression such as
 `np.where(mask, a - b, 0.0)` then runs on the GPU and has the dtype that NumPy would give it.
 
-- An operand that is a NumPy array is uploaded.
-- `np.asarray(x)` downloads, and so does assigning to a NumPy array.
-- A NumPy function that is not implemented here downloads its operands and runs on the CPU. It is slower, not wrong.
+- An operand that is a NumPy array is copied to the GPU.
+- `np.asarray(x)` copies to the CPU, and so does assigning to a NumPy array.
+- A NumPy function that is not implemented here runs on CPU copies of its operands. This is slower but correct.
 
 User code never sees a `DeviceArray`: custom client hooks and codecs receive NumPy arrays.
 """
@@ -27,13 +27,13 @@ Array = npt.NDArray[Any]
 """A NumPy array, or a `DeviceArray` that stands in for one."""
 
 KEEP_FREE = 0.5
-"""Data that is only kept on a GPU for speed must leave this share of its memory free for training."""
+"""The fraction of GPU memory that must stay free for training when optional data is cached on the GPU."""
 FLOAT64_BYTES = 128 << 20
-"""Float64 reductions convert at most this many bytes at a time."""
+"""The size limit of the temporary float64 copy that is made when a large GPU array is summed."""
 
 _NAMES = ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64")
 _TORCH_DTYPES: dict[np.dtype[Any], torch.dtype] = {np.dtype(name): getattr(torch, name) for name in _NAMES}
-_NUMPY_DTYPES = {theirs: ours for ours, theirs in _TORCH_DTYPES.items()}
+_NUMPY_DTYPES = {torch_dtype: numpy_dtype for numpy_dtype, torch_dtype in _TORCH_DTYPES.items()}
 
 
 def as_array(tensor: Tensor) -> Array:
@@ -59,7 +59,7 @@ def upload(array: Array, device: torch.device) -> Tensor:
 
 
 class ArrayDevice:
-    """Puts arrays on the device on which a host trains. On a CPU it leaves them as they are."""
+    """Moves NumPy arrays to the device on which clients train. If that is the CPU, the arrays are left as they are."""
 
     def __init__(self, device: torch.device | str = "cpu") -> None:
         self.device = torch.device(device)
@@ -67,16 +67,17 @@ class ArrayDevice:
         self._cached: dict[str, tuple[Array, Array]] = {}
 
     def put(self, array: Array) -> Array:
-        """Return an array on this device; it is copied only if it is not there yet."""
+        """Return an array on the training device. It is copied only if it is not there yet."""
         if not self.is_gpu or gpu_tensor(array) is not None:
             return array
         return as_array(upload(array, self.device))
 
     def put_cached(self, name: str, array: Array) -> Array:
-        """Like `put`, but reuse the last upload under `name` if the values are the same. Do not write to the result.
+        """Return an array on the training device, and reuse the last copy made under `name` if the values are the same.
 
-        All nodes of a host, and the evaluation before them, thus share one upload of the model. Values are compared
-        because identity says nothing: messages arrive in shared memory that the next round overwrites.
+        Do not write to the result. With this cache, training and evaluation in one process share one GPU copy of the
+        model. The cache compares values, not identities, because messages arrive in shared memory that the next round
+        overwrites.
         """
         if not self.is_gpu or gpu_tensor(array) is not None:
             return array
@@ -85,7 +86,7 @@ class ArrayDevice:
         return self._cached[name][1]
 
     def has_free_memory(self, nbytes: int) -> bool:
-        """Return whether this is a GPU that can keep `nbytes` more and still has `KEEP_FREE` of its memory free."""
+        """Return whether this is a GPU that would still have half of its memory free after allocating `nbytes`."""
         if not self.is_gpu:
             return False
         # The driver's figures include other processes, so hosts that share a GPU also share this budget.
@@ -93,7 +94,7 @@ class ArrayDevice:
         return bool(free - nbytes >= KEEP_FREE * total)
 
     def allocate(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array | None:
-        """Return an uninitialized array on the GPU, or None if there is no room for it (see `has_free_memory`)."""
+        """Return an uninitialized array on the GPU, or None if that would leave too little GPU memory for training."""
         if not self.has_free_memory(prod(shape) * dtype.itemsize):
             return None
         try:
@@ -105,11 +106,11 @@ class ArrayDevice:
 CPU = ArrayDevice()
 
 
-def _are_bitwise_equal(one: Array, other: Array) -> bool:
-    if one.shape != other.shape or one.dtype != other.dtype:
+def _are_bitwise_equal(left: Array, right: Array) -> bool:
+    if left.shape != right.shape or left.dtype != right.dtype:
         return False
-    bits = f"u{one.itemsize}"  # As floats, 0.0 would equal -0.0 and NaN would differ from itself.
-    return np.array_equal(one.view(bits), other.view(bits))
+    bits = f"u{left.itemsize}"  # As floats, 0.0 would equal -0.0 and NaN would differ from itself.
+    return np.array_equal(left.view(bits), right.view(bits))
 
 
 class DeviceArray(NDArrayOperatorsMixin):
@@ -122,39 +123,39 @@ class DeviceArray(NDArrayOperatorsMixin):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The length of each axis."""
+        """The length of each axis, as in `numpy.ndarray.shape`."""
         return tuple(self.tensor.shape)
 
     @property
     def ndim(self) -> int:
-        """The number of axes."""
+        """The number of axes of the array."""
         return self.tensor.ndim
 
     @property
     def size(self) -> int:
-        """The number of entries."""
+        """The total number of elements in the array."""
         return self.tensor.numel()
 
     @property
     def nbytes(self) -> int:
-        """The bytes that the entries take."""
+        """The size of the array's elements in bytes."""
         return self.tensor.nbytes
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """The NumPy dtype."""
+        """The NumPy dtype that corresponds to the tensor's PyTorch dtype."""
         return _NUMPY_DTYPES[self.tensor.dtype]
 
     def astype(self, dtype: npt.DTypeLike, *, copy: bool = True) -> DeviceArray:
-        """Convert to another dtype."""
+        """Return the array converted to another NumPy dtype, on the same GPU."""
         return DeviceArray(self.tensor.to(_TORCH_DTYPES[np.dtype(dtype)], copy=copy))
 
     def view(self, dtype: npt.DTypeLike) -> DeviceArray:
-        """Read the same bytes as another dtype."""
+        """Return a view that interprets the array's bytes as another dtype."""
         return DeviceArray(self.tensor.view(_TORCH_DTYPES[np.dtype(dtype)]))
 
     def reshape(self, *shape: Any) -> DeviceArray:
-        """Return the same entries in another shape."""
+        """Return an array with the same elements in another shape."""
         return DeviceArray(self.tensor.reshape(*shape))
 
     def copy(self) -> DeviceArray:
@@ -188,11 +189,11 @@ class DeviceArray(NDArrayOperatorsMixin):
         return np.asarray(self.tensor.cpu().numpy(), dtype)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Array:
-        """Return a NumPy array: user code is given deep copies of its arguments, and is written against NumPy."""
+        """Return a NumPy copy on the CPU. User code receives deep copies of its arguments, and expects NumPy arrays."""
         return np.asarray(self)
 
     def __getattr__(self, name: str) -> Any:
-        """Look up any other attribute of NumPy arrays, such as `tolist`, on a downloaded copy."""
+        """Look up any other attribute of NumPy arrays, such as `tolist`, on a CPU copy of this array."""
         if name.startswith("_") or not hasattr(np.ndarray, name):
             raise AttributeError(name)
         return getattr(_copy_to_numpy(self), name)
@@ -222,13 +223,13 @@ class DeviceArray(NDArrayOperatorsMixin):
 
     def convert_operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
         """Return an array or a number as a tensor of `dtype` on this array's device."""
-        wanted, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
+        torch_dtype, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
         if isinstance(value, DeviceArray):
-            return value.tensor if value.tensor.dtype == wanted else value.tensor.to(wanted)
+            return value.tensor if value.tensor.dtype == torch_dtype else value.tensor.to(torch_dtype)
         array = np.asarray(value)
         if not array.ndim:
-            return torch.full((), array.astype(dtype).item(), dtype=wanted, device=device)
-        return upload(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(wanted)
+            return torch.full((), array.astype(dtype).item(), dtype=torch_dtype, device=device)
+        return upload(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(torch_dtype)
 
     def _convert_index(self, key: Any) -> Any:
         if isinstance(key, int | slice):
@@ -253,20 +254,23 @@ class DeviceArray(NDArrayOperatorsMixin):
 
 
 def _get_operand_dtype(value: Any) -> Any:
-    """Return an operand's dtype; for a Python number its type, which adapts to the other operands (NEP 50)."""
+    """Return the dtype of an array operand. For a Python number return its type, as NumPy's promotion rules need."""
     if type(value) in (int, float):
         return type(value)
     return value.dtype if isinstance(value, DeviceArray) else np.asarray(value).dtype
 
 
 def _copy_to_numpy(value: Any) -> Any:
-    """Replace device arrays by NumPy copies. They are read-only, so that a write raises and is not silently lost."""
+    """Replace the GPU arrays in a nested value with NumPy copies.
+
+    The copies are read-only, so that a write raises an error and is not silently lost.
+    """
     if isinstance(value, DeviceArray):
         copy = np.asarray(value)
         copy.setflags(write=False)
         return copy
     if isinstance(value, dict):
-        return {name: _copy_to_numpy(one) for name, one in value.items()}
+        return {name: _copy_to_numpy(item) for name, item in value.items()}
     return type(value)(map(_copy_to_numpy, value)) if type(value) in (list, tuple) else value
 
 
@@ -346,7 +350,7 @@ def _copy_into(like: DeviceArray, target: Any, source: Any) -> None:
 
 
 def _sum_by_bin(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
-    """Sum weights by bin. Unlike NumPy, this requires `minlength` to cover all bins, which saves a synchronization."""
+    """Implement `np.bincount` with weights on a GPU. `minlength` must cover all bins, which saves a synchronization."""
     if weights is None or not minlength:
         return NotImplemented
     values = like.convert_operand(weights, np.float64)
@@ -354,17 +358,19 @@ def _sum_by_bin(like: DeviceArray, bins: Any, weights: Any = None, minlength: in
 
 
 def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
-    """Compute a weighted sum of rows, or dot products row by row, in float64."""
+    """Implement two cases of `np.einsum` on a GPU, in float64: a weighted sum of rows, and row-wise dot products."""
     dtypes = [_get_operand_dtype(operand) for operand in operands]
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
         return NotImplemented
-    one, other = map(like.convert_operand, operands, dtypes)
-    columns = max(1, FLOAT64_BYTES // (8 * max(1, len(other))))
-    parts = torch.split(other, columns, 1)
+    left, right = map(like.convert_operand, operands, dtypes)
+    columns = max(1, FLOAT64_BYTES // (8 * max(1, len(right))))
+    parts = torch.split(right, columns, 1)
     if subscripts == "i,ij->j":
-        sums = [one.double() @ part.double() for part in parts]
+        sums = [left.double() @ part.double() for part in parts]
         return sums[0] if len(sums) == 1 else torch.cat(sums)
-    products = [(mine.double() * part).sum(1) for mine, part in zip(torch.split(one, columns, 1), parts, strict=True)]
+    products = [
+        (left_part.double() * part).sum(1) for left_part, part in zip(torch.split(left, columns, 1), parts, strict=True)
+    ]
     return sum(products[1:], products[0])
 
 

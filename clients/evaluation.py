@@ -1,7 +1,7 @@
-"""Evaluation of a model: on the test set, or by the exact objective of a quadratic problem.
+"""Evaluate a model on the test set, or by the exact objective of a quadratic problem.
 
-An evaluation is a `Job` that consists of a fixed sequence of chunks, such as the batches of the test set. Chunks can
-run on any host. Their results are combined in order, so the outcome does not depend on the number of hosts.
+An evaluation (`EvaluationJob`) consists of a fixed sequence of chunks, such as the batches of the test set. Any worker
+process can run a chunk. The results are combined in order, so they do not depend on the number of workers.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from fedsim.task.metric import Measured
 
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
-_KEY = 1
+_TRIAL_SEED = 1
 
 
 @dataclass(frozen=True)
 class ChunkResults:
-    """The results of some consecutive chunks of an evaluation, such as batches of the test set.
+    """The results of one part of an evaluation, such as some consecutive batches of the test set.
 
-    `independent` is False if a chunk could have affected the next: the model drew random numbers or changed its
-    buffers. Such a job gives its proper result only if all chunks run in one call.
+    `is_independent` is False if one batch could have affected the next, because the model drew random numbers or
+    changed its buffers. Such an evaluation must not be split between worker processes.
     """
 
     results: list[Any]
@@ -60,23 +60,24 @@ class ChunkResults:
 
 
 Job = Callable[["Evaluator", range], ChunkResults]
-"""Computes some chunks of an evaluation with the evaluator of the process that runs it. It must be picklable."""
+"""A picklable function that computes some numbered parts (chunks) of an evaluation with the given evaluator."""
 Runner = Callable[[Job, int], list[Any]]
-"""Runs a job with a given number of chunks, here or on hosts, and returns the results in order."""
+"""A function that runs all parts of an evaluation, in this process or on workers, and returns the results in order."""
 
 
 class Evaluator:
-    """Evaluates parameters of one model, without side effects on training.
+    """Computes the test loss and the metrics of a model from its flat parameter vector, without affecting training.
 
-    With a test set it reports `loss`, the mean over the examples, and the task's metrics. On a quadratic problem it
-    reports `loss` = sum_i a_i f_i(w) and `distance` = ||w - w*||, where w* is the optimum for the `weights` a_i.
+    With a test set, it reports the mean `loss` and the task's metrics. On a quadratic problem, it reports the weighted
+    sum of the clients' objectives as `loss`, and the Euclidean `distance` to the optimum of that sum.
 
     Parameters
     ----------
-    device : the device's name, or the host's `ArrayDevice`, so that training and evaluation share the model's upload.
+    weights : each client's weight in the objective. Only a quadratic problem uses them.
+    device : a device name, or the worker's `ArrayDevice`, so that training and evaluation share one copy of the model.
     batch_size : the number of examples in a batch. By default, `choose_batch_size` decides.
-    sized_for : the device for which the default batch size is chosen, if the run's hosts use another than `device`.
-    kernel : the name of the kernel that trains the model. Convolutions are evaluated as that kernel computes them.
+    sized_for : the device for which the default batch size is chosen, if the workers use another device than `device`.
+    kernel : the name of the implementation of local training. Evaluation computes convolutions in the same way.
 
     Raises
     ------
@@ -120,18 +121,21 @@ class Evaluator:
         self._module, self._name = module.to(self._device), describe_model(config, module)
         self.use_kernel(kernel)
         self.layout = build_layout(self._module, config.buffer_mode)
-        self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
-        self._held = ModuleBuffers.from_module(self._module, config.buffer_mode) if config.brought else None
-        self._resident: dict[int, tuple[Tensor, Tensor]] = {}
-        self._personal: tuple[LocalWork, Trainer] | None = None
+        self._is_custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
+        self._module_buffers = ModuleBuffers.from_module(self._module, config.buffer_mode) if config.brought else None
+        self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
+        self._fine_tuning: tuple[LocalWork, Trainer] | None = None
 
     def use_kernel(self, kernel: str) -> None:
-        """Evaluate convolutions as the training kernel with this name computes them."""
+        """Make evaluation compute convolutions like the named implementation of local training (kernel)."""
         self._forward = choose_forward(self._module, kernel, self.data.input_shape)
 
     @cached_property
     def batch_size(self) -> int:
-        """The number of examples in a batch. It affects the last bits of the loss, so all hosts use the driver's."""
+        """The number of examples in an evaluation batch.
+
+        It affects rounding, so all processes of a run use the same.
+        """
         if self._batch_size is not None:
             return self._batch_size
         x = copy_to_tensor(self._test.x[:2], self._device)
@@ -144,24 +148,26 @@ class Evaluator:
 
         Raises
         ------
-        ScenarioError : it cannot, or the loss of one example depends on the other.
+        ScenarioError : the outputs do not fit the targets, or the loss of one example depends on the other example.
         """
         # The targets must differ, or a loss that mixes up the examples would go unnoticed.
         others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
-        two = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
-        x, y = (copy_to_tensor(array[two], self._device) for array in (self._test.x, self._test.y))
+        pair = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
+        x, y = (copy_to_tensor(array[pair], self._device) for array in (self._test.x, self._test.y))
         with torch.no_grad(), generators.restoring_generators(self._device):
             with rejecting_unseeded_generators():
                 output = check_output(self._module(x), self._name)
-            generators.seed_from_key(_KEY, self._device)
-            kept = self._loss.remembered()
+            generators.seed_from_key(_TRIAL_SEED, self._device)
+            loss_state = self._loss.remembered()
             try:
-                each = self._loss.of(output, y)
-                drew = generators.has_drawn_since_seeding(_KEY, self._device)
-                reject_stateful_loss(self._loss, kept)
-                fits = each.shape == (len(y),)
-                alone = (
-                    torch.cat([self._loss.of(output[k : k + 1], y[k : k + 1]) for k in range(len(y))]) if fits else each
+                losses = self._loss.of(output, y)
+                is_random = generators.has_drawn_since_seeding(_TRIAL_SEED, self._device)
+                reject_stateful_loss(self._loss, loss_state)
+                fits = losses.shape == (len(y),)
+                separate_losses = (
+                    torch.cat([self._loss.of(output[k : k + 1], y[k : k + 1]) for k in range(len(y))])
+                    if fits
+                    else losses
                 )
             except (ValueError, RuntimeError, IndexError) as error:
                 raise ScenarioError(f"model.name: {self._name}: {error}") from error
@@ -170,36 +176,40 @@ class Evaluator:
                 f"model.name: {self._name}: the loss {self._loss.kind} cannot compare outputs of shape "
                 f"{tuple(output.shape)} with targets of shape {tuple(y.shape)}; change the model's output or task.loss"
             )
-        if not drew and not torch.allclose(each, alone, rtol=1e-4, atol=1e-6, equal_nan=True):
+        if not is_random and not torch.allclose(losses, separate_losses, rtol=1e-4, atol=1e-6, equal_nan=True):
             raise ScenarioError(
                 f"task.loss: {self._loss.kind}: an example's loss depends on the other examples in its batch; check "
                 f"whether outputs of shape {tuple(output.shape)} are broadcast over targets of shape {tuple(y.shape)}"
             )
 
     def evaluate(self, params: Parameters, run: Runner | None = None) -> dict[str, float]:
-        """Return the metrics of a model (d + b,) in eval mode. `run` computes the batches; by default `self.run`."""
+        """Return the test loss and the metrics of the model with the flat parameter vector `params`, in eval mode.
+
+        `run` can spread the test batches over worker processes. By default, they run in this process.
+        """
         if self._quadratic is not None:
             return self._quadratic.evaluate(params)
         count = -(-len(self._test) // self.batch_size)
-        batches = (run or self.run)(partial(Evaluator._test_batches, params=params), count)
+        batches = (run or self.run)(partial(Evaluator._evaluate_test_batches, params=params), count)
         total = weight = 0.0
         for (loss, counted), _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
             total, weight = total + loss, weight + counted
-        found = {"loss": total / weight if weight else float("nan")}
-        for place, metric in enumerate(self.metrics):
-            found[metric.name] = metric.value(reduce(metric.add, (measured[place] for _, measured in batches)))
-        return found
+        results = {"loss": total / weight if weight else float("nan")}
+        for index, metric in enumerate(self.metrics):
+            results[metric.name] = metric.value(reduce(metric.add, (measured[index] for _, measured in batches)))
+        return results
 
     def run(self, job: Job, count: int) -> list[Any]:
-        """Compute all chunks of an evaluation in this process, and return their results in order."""
+        """Run all `count` parts (chunks) of an evaluation in this process, and return their results in order."""
         return job(self, range(count)).results
 
     def run_on_host(self, job: Job, chunks: range) -> ChunkResults:
-        """Run some chunks of a job, and convert errors to those that the driver can report.
+        """Run a part of an evaluation in a worker process, and convert exceptions to errors with a clear message.
 
         Raises
         ------
-        CapacityError, ScenarioError : the GPU is out of memory, or an operation has no deterministic kernel.
+        CapacityError : the GPU is out of memory.
+        ScenarioError : an operation has no deterministic GPU implementation.
         PluginError : user code raised an error.
         """
         try:
@@ -213,7 +223,10 @@ class Evaluator:
             raise wrap_user_error("evaluation", error) from error
 
     def for_cluster(self, weights: Vector) -> Evaluator:
-        """Return the evaluator for a cluster with the client `weights` (N,). Only quadratic objectives use them."""
+        """Return an evaluator that weights the clients by `weights`, for example to evaluate one cluster of clients.
+
+        Only a quadratic objective depends on the weights. For any other problem, this returns the same evaluator.
+        """
         if self._quadratic is None:
             return self
         other = copy(self)  # A shallow copy shares the data.
@@ -225,84 +238,87 @@ class Evaluator:
     ) -> ChunkResults:
         """Measure the task's first metric separately for each client, on batches that mix several clients' examples.
 
-        Each batch of examples (B,) comes with the id of the client that owns each example (B,).
+        Each batch comes with the ID of the client that owns each example. The results are pairs of a client and its
+        measurement. A client whose examples span several batches appears several times.
 
-        The results are pairs of a client and its measurement; a client that spans batches appears more than once.
-        `check=False` skips the test of whether the batches were independent.
+        `check=False` skips the test of whether the batches affected each other.
         """
-        found: list[tuple[int, Measured]] = []
-        with self._loaded_model(params) as independent:
+        measurements: list[tuple[int, Measured]] = []
+        with self._loaded_model(params) as is_independent:
             for examples, owners in batches:
                 y = copy_to_tensor(examples.y, self._device)
                 output = self._forward(copy_to_tensor(examples.x, self._device))
-                cuts = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
-                for first, last in pairwise(cuts):
-                    read = self._loss.read(output[first:last], y[first:last])
-                    found.append((int(owners[first]), self.metrics[0].measure(*read)))
-            return ChunkResults(found, check and independent())
+                boundaries = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
+                for first, last in pairwise(boundaries):
+                    metric_inputs = self._loss.read(output[first:last], y[first:last])
+                    measurements.append((int(owners[first]), self.metrics[0].measure(*metric_inputs)))
+            return ChunkResults(measurements, check and is_independent())
 
     def get_fine_tuning_trainer(self, work: LocalWork) -> Trainer:
-        """Return the trainer that fine-tunes the model for personal evaluation. Its batches have their own seed."""
-        if self._personal is None or self._personal[0] != work:
+        """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
+        if self._fine_tuning is None or self._fine_tuning[0] != work:
             seed = rng.digest(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
-            # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the other one.
-            built = seed if work.began_in_old_release else self._seed
-            trainer = Trainer(self._config, work, self.data, built, str(self._device), self._loss)
-            self._personal = work, trainer.with_work(work, seed)
-        return self._personal[1]
+            # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
+            model_seed = seed if work.began_in_old_release else self._seed
+            trainer = Trainer(self._config, work, self.data, model_seed, str(self._device), self._loss)
+            self._fine_tuning = work, trainer.with_work(work, seed)
+        return self._fine_tuning[1]
 
-    def _test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
-        """Evaluate some test batches. Return the summed loss, its total weight, and the measurements of the metrics."""
+    def _evaluate_test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
+        """Evaluate some test batches.
+
+        For each, return the summed loss, its total weight and the metric measurements.
+        """
         losses, measured = [], []
-        with self._loaded_model(params) as independent:
+        with self._loaded_model(params) as is_independent:
             for number in chunks:
-                x, y = self._test_batch(number)
+                x, y = self._get_test_batch(number)
                 output = self._forward(x)
                 counted = self._loss.counted(y).double()
                 losses.append(torch.stack([(self._loss.of(output, y).double() * counted).sum(), counted.sum()]))
-                read = self._loss.read(output, y)
-                measured.append([metric.measure(*read) for metric in self.metrics])
+                metric_inputs = self._loss.read(output, y)
+                measured.append([metric.measure(*metric_inputs) for metric in self.metrics])
                 is_large = x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
-                del x, output, read  # Free large images and logits before the next batch is computed.
+                del x, output, metric_inputs  # Free large images and logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()
-            return ChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
+            return ChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], is_independent())
 
-    def _test_batch(self, number: int) -> tuple[Tensor, Tensor]:
-        """Return a batch of the test set in new tensors. It stays on a GPU for later evaluations if there is room."""
-        if number not in self._resident:
+    def _get_test_batch(self, number: int) -> tuple[Tensor, Tensor]:
+        """Return a copy of one test batch. The batch is cached on the GPU for later evaluations if memory allows."""
+        if number not in self._cached_batches:
             rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
             x, y = self._test.x[rows], self._test.y[rows]
             batch = copy_to_tensor(x, self._device), copy_to_tensor(y, self._device)
             if not self.arrays.has_free_memory(0):  # The batch is already allocated.
                 return batch
-            self._resident[number] = batch
-        features, targets = self._resident[number]
+            self._cached_batches[number] = batch
+        features, targets = self._cached_batches[number]
         return features.clone(), targets.clone()  # A custom model may modify its input.
 
     @contextmanager
     def _loaded_model(self, params: Parameters) -> Iterator[Callable[[], bool]]:
-        """Load a model (d + b,) into the module, turn off gradients, and seed the global random generators.
+        """Load a flat model vector into the module, turn off gradients, and seed the global random generators.
 
-        Yields a function that returns whether generators and buffers are still as they were at the start.
+        Yield a function that returns whether the generators and the buffers are still unchanged.
         """
         key = rng.digest(self._seed, "draws")
-        with torch.no_grad(), generators.restoring_generators(self._device) if self._custom else nullcontext():
-            if self._custom:
+        with torch.no_grad(), generators.restoring_generators(self._device) if self._is_custom else nullcontext():
+            if self._is_custom:
                 generators.seed_from_key(key, self._device)
             flat = as_readonly_tensor(self.arrays.put_cached("model", params), self._device)
             *parts, buffers = torch.split(flat, [*self.layout.sizes, len(flat) - self.layout.size])
-            if self._held is not None:
-                self._held.load(buffers)
+            if self._module_buffers is not None:
+                self._module_buffers.load(buffers)
             for weight, part in zip(list_trainable(self._module), parts, strict=True):
                 weight.copy_(part.view(weight.shape))
 
-            def unchanged() -> bool:
-                if self._custom and generators.has_drawn_since_seeding(key, self._device):
+            def is_unchanged() -> bool:
+                if self._is_custom and generators.has_drawn_since_seeding(key, self._device):
                     return False
-                return self._held is None or not self._held.find_changed(buffers)
+                return self._module_buffers is None or not self._module_buffers.find_changed(buffers)
 
-            yield unchanged
+            yield is_unchanged
 
 
 def rename_to_metrics(found: Mapping[str, float]) -> dict[str, float]:
@@ -315,16 +331,19 @@ def rename_to_metrics(found: Mapping[str, float]) -> dict[str, float]:
 
 
 class QuadraticObjective:
-    """The exact objective sum_i a_i curvature_i / 2 ||w - c_i||^2 and its optimum."""
+    """The global objective of a quadratic problem, and its exact optimum.
+
+    It is the sum over the clients of weight * curvature / 2 * ||params - center||^2.
+    """
 
     def __init__(self, data: QuadraticData, weights: Vector) -> None:
         self.data = data
         self._centers = data.centers
-        self._pull: Vector = weights * data.curvature
-        self.optimum: Vector = self._pull @ self._centers / self._pull.sum()
+        self._coefficients: Vector = weights * data.curvature
+        self.optimum: Vector = self._coefficients @ self._centers / self._coefficients.sum()
 
     def evaluate(self, params: Parameters) -> dict[str, float]:
-        """Return the objective at parameters (d,) and their distance to the optimum."""
+        """Return the value of the quadratic objective at `params` as `loss`, and the `distance` to its optimum."""
         w = params.astype(np.float64)
         squares = ((w - self._centers) ** 2).sum(axis=1)
-        return {"loss": float(0.5 * self._pull @ squares), "distance": float(np.linalg.norm(w - self.optimum))}
+        return {"loss": float(0.5 * self._coefficients @ squares), "distance": float(np.linalg.norm(w - self.optimum))}

@@ -1,6 +1,7 @@
-"""The default of `evaluate.batch_size`.
+"""Choose the default batch size for evaluation (`evaluate.batch_size`).
 
-It is a formula of shapes and of the device type, never of free memory, because it affects the last bits of the loss.
+The choice depends only on tensor shapes and the device type. It never depends on free memory, because the batch size
+affects the rounding of the loss.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ def choose_batch_size(example_bytes: int, device: str = "cpu") -> int:
 
 
 def measure_example_bytes(module: nn.Module, x: Tensor) -> int:
-    """Return the bytes that one example needs for its inputs, activations and outputs, measured on a batch x (B, ...).
+    """Return the memory that evaluating one example needs for inputs, activations and outputs, measured on batch `x`.
 
-    The module is in eval mode, and is unchanged afterward.
+    The module must be in eval mode. It is unchanged afterward.
     """
     with generators.restoring_generators(x.device), restoring_module(module):
-        found = measure_forward_bytes(module, x.clone())
+        nbytes = measure_forward_bytes(module, x.clone())
         if not x.is_floating_point():
             # Padding may be trimmed from token ids, so also measure rows of full length. A model may reject them.
             with suppress(Exception):
-                found = max(found, measure_forward_bytes(module, torch.ones_like(x)))
-    return found
+                nbytes = max(nbytes, measure_forward_bytes(module, torch.ones_like(x)))
+    return nbytes

@@ -1,11 +1,11 @@
-"""Number formats of stored client updates: float32, bfloat16 (half the space) and int8 (a quarter).
+"""Number formats for storing client updates: float32, bfloat16 (half the space) and int8 (a quarter).
 
-int8 stores a row x as integers q in -127..127 and one float32 scale s = max |x| / 127. Rounding is stochastic,
+int8 stores a vector x as integers q in -127..127 and one float32 scale s = max |x| / 127. Rounding is stochastic,
 q = floor(x/s + u) with u uniform on [0, 1), so that s q equals x in expectation (Alistarh et al., "QSGD", NeurIPS 2017,
-section 3.1, with the largest entry in place of the norm). u is keyed by (seed, name, round, client, coordinate), so the
-result does not depend on the host or on how often a row is encoded.
+section 3.1, with the largest entry in place of the norm). u depends only on the seed, the vector's name, the round, the
+client and the coordinate. The result is therefore the same in every process, however often a vector is encoded.
 
-The functions use signed integers only, because they also run on a GPU (see `fedsim.clients.device`).
+The functions use signed integers only, because they also run on GPU arrays.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Ids = npt.NDArray[np.int64]
 MemoryType = Literal["float32", "bfloat16", "int8"]
 
 KINDS: dict[MemoryType, str] = {"float32": "<f4", "bfloat16": "<u2", "int8": "|u1"}
-"""The dtype of each format in checkpoints."""
+"""The NumPy dtype with which each storage format is written to checkpoints."""
 SCALE_BYTES = 4
 
 
@@ -44,29 +44,32 @@ def from_bfloat16(stored: npt.NDArray[np.int16]) -> Rows:
 
 
 def to_int8(values: Rows, key: int, clients: Ids) -> npt.NDArray[np.uint8]:
-    """Quantize rows (C, d) to int8. Each result row has 4 bytes for its scale, followed by d entries.
+    """Quantize one float32 vector per client to int8. Each result row has a 4-byte scale, followed by the entries.
 
-    The rounding is stochastic, and is seeded by `key` and the ids `clients` (C,).
+    The rounding is stochastic, and is seeded by `key` and the client IDs.
 
     >>> from_int8(to_int8(np.array([[0.0, 127.0, -5.0]], np.float32), 7, np.array([3]))).tolist()
     [[0.0, 127.0, -5.0]]
     """
     scales = (np.max(np.abs(values), axis=1, initial=0.0) / np.float32(127))[:, None]
-    drawn = rng.uniform_rows(key, clients, np.arange(values.shape[1], like=values))
+    noise = rng.uniform_rows(key, clients, np.arange(values.shape[1], like=values))
     ratios = np.where(scales > 0, values / np.where(scales > 0, scales, 1.0), 0.0)
     # Rounding can raise the largest entry to 128, which would wrap around.
-    whole = np.minimum(np.maximum(np.floor(ratios + drawn), -127), 127).astype(np.int8)
-    return np.concatenate([scales.view(np.uint8), whole.view(np.uint8)], axis=1)
+    quantized = np.minimum(np.maximum(np.floor(ratios + noise), -127), 127).astype(np.int8)
+    return np.concatenate([scales.view(np.uint8), quantized.view(np.uint8)], axis=1)
 
 
 def from_int8(stored: npt.NDArray[np.uint8]) -> Rows:
-    """Convert stored rows (C, 4 + d) to float32 (C, d)."""
+    """Convert int8-quantized rows, each of which starts with a 4-byte scale, back to float32 vectors."""
     scales = stored[:, :SCALE_BYTES].reshape(-1).copy().view(np.float32)  # The copy is aligned for float32.
     return stored[:, SCALE_BYTES:].view(np.int8) * scales[:, None]
 
 
 class StorageFormat:
-    """Encodes and decodes rows of `size` numbers. `kind` is the dtype in memory, `saved_kind` the dtype in files."""
+    """Converts clients' float32 vectors of length `size` to and from the format in which they are stored.
+
+    The format `dtype` is float32, bfloat16 or int8. `seed` and `name` seed the stochastic rounding of int8.
+    """
 
     def __init__(self, dtype: MemoryType, size: int, seed: int, name: str) -> None:
         self.dtype = dtype
@@ -77,11 +80,11 @@ class StorageFormat:
 
     @property
     def row_bytes(self) -> int:
-        """The bytes of one stored row."""
+        """The number of bytes needed to store one client's vector."""
         return self.width * self.kind.itemsize
 
     def encode(self, rows: Rows, clients: Ids, round: int) -> Stored:
-        """Convert float32 rows (C, d) to stored rows (C, width)."""
+        """Convert float32 vectors, one row per client, to the storage format."""
         if self.dtype == "float32":
             return rows
         if self.dtype == "bfloat16":
@@ -89,13 +92,13 @@ class StorageFormat:
         return to_int8(rows, rng.digest(self._seed, self._purpose, round), clients)
 
     def decode(self, stored: Stored) -> Rows:
-        """Convert stored rows (C, width) to float32 rows (C, d)."""
+        """Convert stored vectors, one row per client, back to float32."""
         if self.dtype == "float32":
             return stored
         return from_bfloat16(stored) if self.dtype == "bfloat16" else from_int8(stored)
 
     def round_trip(self, rows: Rows, clients: Ids, round: int) -> Rows:
-        """Return rows (C, d) as they will be read back after storing."""
+        """Return float32 vectors with the rounding that storing them and reading them back would cause."""
         return self.decode(self.encode(rows, clients, round))
 
 

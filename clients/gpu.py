@@ -1,4 +1,4 @@
-"""The GPUs of this machine: whether CUDA is usable, and what to tell the user when a GPU operation fails."""
+"""Find this machine's GPUs, check that CUDA is usable, and turn GPU failures into clear error messages."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from fedsim.core import CapacityError, FedsimError, ScenarioError
 
 
 class NondeterministicError(ScenarioError):
-    """An operation has no deterministic GPU kernel, and `engine.deterministic` is true."""
+    """Raised if `engine.deterministic` is true and the model uses an operation that is not deterministic on a GPU."""
 
 
 FATAL = (CapacityError, NondeterministicError)
-"""The errors that stop a run whatever `on_client_error` says, because no client is at fault."""
+"""The errors that stop a run regardless of `on_client_error`, because no client is at fault."""
 
 # An allocation can also fail outside PyTorch's allocator: that of a CUDA context, or one inside cuBLAS or cuDNN.
 _OUT_OF_MEMORY = re.compile(r"CUDA (error: )?out of memory|_STATUS_ALLOC_FAILED")
@@ -74,9 +74,10 @@ def get_gpu_memory_bytes() -> int:
 
 
 def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | None:
-    """Return a clear error if `error`, or an error that caused it, is a known GPU failure; otherwise return None.
+    """Translate a known GPU failure, such as running out of memory, into an error that tells the user what to do.
 
-    `doing` says what ran, such as "while loading the model".
+    The causes of `error` are examined too. Return None for any other error. `activity` says what was running, such as
+    "while loading the model".
     """
     cause: BaseException | None = error
     seen: set[int] = set()
@@ -84,7 +85,7 @@ def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | No
         seen.add(id(cause))
         if isinstance(cause, FATAL):
             return None
-        # By text, because the error of a Flower app arrives as a message.
+        # Match the text, because the error of a Flower app arrives as a message and has no type.
         text = _first_line(cause)
         if isinstance(cause, torch.OutOfMemoryError) or _OUT_OF_MEMORY.search(text):
             return CapacityError(
@@ -107,21 +108,21 @@ def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | No
 
 @contextmanager
 def explaining_gpu_errors(doing: str = "") -> Iterator[None]:
-    """Replace a known GPU failure inside the block with the error that `explain_gpu_error` returns."""
+    """Replace known GPU failures inside a `with` block, such as running out of memory, with errors that give advice."""
     try:
         yield
     except Exception as error:
-        clear = explain_gpu_error(error, doing)
-        if clear is None:
+        explained = explain_gpu_error(error, doing)
+        if explained is None:
             raise
-        raise clear from error
+        raise explained from error
 
 
 @contextmanager
 def hiding_gpus_on_cpu(device: object) -> Iterator[None]:
-    """Make PyTorch report no GPU inside the block if `device` is the CPU, as much user code takes any GPU it sees.
+    """Make PyTorch report no GPU inside a `with` block if `device` is the CPU. Much user code takes any GPU it sees.
 
-    Setting CUDA_VISIBLE_DEVICES would not do: CUDA reads it once, and a later run in this process may want the GPU.
+    Setting CUDA_VISIBLE_DEVICES would not work: CUDA reads it once, and a later run in this process may need the GPU.
     """
     with ExitStack() as stack:
         for module in (torch.cuda, torch.accelerator) if str(device) == "cpu" else ():

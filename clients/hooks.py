@@ -1,7 +1,6 @@
-"""Runs the client hooks of a rule and of its drift correction on a node, lane by lane.
+"""Call the client-side hooks of a strategy, such as SCAFFOLD's drift correction, before and after local training.
 
-On a GPU, built-in hooks work on device arrays. Custom hooks receive NumPy copies of their arguments
-(`copy_for_plugin`).
+On a GPU, built-in hooks work on GPU arrays. Custom hooks receive NumPy copies of their arguments.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from fedsim.plugins.extension_point import copy_for_plugin
 
 @dataclass(frozen=True, eq=False)
 class _StartedLane:
-    """The hooks' inputs for a lane before training, and the term that each hook added to the gradients."""
+    """The hook inputs of a group of clients that is training, and the term that each hook added to their gradients."""
 
     clients: Ids
     before: Before
@@ -34,30 +33,33 @@ class _StartedLane:
 
 
 class ClientHooks:
-    """The client hooks (`ClientHalf`) of one node, with their memories."""
+    """Calls a strategy's client-side hooks for one group of clients (a node), and supplies their stored vectors."""
 
     def __init__(self, halves: Sequence[ClientHalf], trainer: Trainer, memories: Mapping[str, Memory]) -> None:
         self.parts, self._trainer, self._memories = halves, trainer, memories
         self.there = bool(halves)
-        self._needs_gradients = any(half.gradients for half in halves)
-        self._needs_fisher = any(half.informed for half in halves)
-        self._begun: dict[int, _StartedLane] = {}
-        self._last: _StartedLane | None = None
-        self.names = tuple(name for half in halves for name in half.memories)
-        assert len(set(self.names)) == len(self.names), f"two client hooks use the same memory: {self.names}"
+        self._needs_gradients = any(hook.gradients for hook in halves)
+        self._needs_fisher = any(hook.informed for hook in halves)
+        self._started_lanes: dict[int, _StartedLane] = {}
+        self._last_lane: _StartedLane | None = None
+        self.names = tuple(name for hook in halves for name in hook.memories)
+        assert len(set(self.names)) == len(self.names), f"two hooks store vectors of the same name: {self.names}"
 
     def make_input_builder(self, task: Task) -> Callable[[Ids], Given] | None:
-        """Return a function that calls the `begin` hooks for a lane's clients; None for plain training."""
-        self._begun, self._last = {}, None
+        """Return a function that calls the `before_training` hooks for some clients and merges their adjustments.
+
+        Return None if the strategy does not modify local training in this round.
+        """
+        self._started_lanes, self._last_lane = {}, None
         if not self.parts and task.order.empty:
             return None
 
-        def given(clients: Ids) -> Given:
+        def build_adjustments(clients: Ids) -> Given:
             lane = self._build_hook_inputs(task, clients)
-            parts = [half.begin(copy_for_plugin(half, lane)) for half in self.parts]
+            parts = [hook.begin(copy_for_plugin(hook, lane)) for hook in self.parts]
             if len(clients):
-                # Several lanes can begin before one ends. Their first clients tell them apart.
-                self._begun[int(clients[0])] = _StartedLane(clients, lane, [part.shift for part in parts])
+                # Several lanes can begin before one ends. Their first clients identify them.
+                self._started_lanes[int(clients[0])] = _StartedLane(clients, lane, [part.shift for part in parts])
             shifts = [part.shift for part in parts if part.shift is not None]
             starts = [part.start for part in parts if part.start is not None]
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
@@ -69,62 +71,74 @@ class ClientHooks:
             relative = any(part.relative for part in parts)
             return Given(shift, start, task.order.pull, task.order.rate, pace=pace, relative=relative)
 
-        return given
+        return build_adjustments
 
     def call_remember_hooks(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
-        """Call the `remember` hooks for a trained lane, and return their vectors (C, d) by name, in float32.
+        """Call the `after_training` hooks for a trained group of clients, and return their float32 vectors by name.
 
-        `computed` holds the updates before compression, and `lane.deltas` those that the server has decoded.
+        `computed` holds the updates before compression, and `lane.deltas` holds the updates as the server decodes them.
         """
         if not self.parts:
             return {}
-        begun = self._begun.pop(int(lane.clients[0]), None)
-        if begun is None or not _are_equal(begun.clients, lane.clients):  # A client of the lane has failed.
-            begun = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.parts))
-        self._last, before, shifts = begun, begun.before, begun.shifts
-        way = task.order.rate * self._trainer.compute_effective_step_size(task.round, lane.steps)
+        started = self._started_lanes.pop(int(lane.clients[0]), None)
+        if started is None or not _are_same_clients(started.clients, lane.clients):  # A client of the lane has failed.
+            started = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.parts))
+        self._last_lane, before, shifts = started, started.before, started.shifts
+        effective_lr = task.order.rate * self._trainer.compute_effective_step_size(task.round, lane.steps)
         trained = task.params, lane.deltas, lane.clients, lane.personal
         fisher = self._trainer.compute_fisher(*trained) if self._needs_fisher else None
-        found: dict[str, Rows] = {}
-        sent = {one.vector for one in task.sums.values()}
-        for half, shift in zip(self.parts, shifts, strict=True):
+        vectors: dict[str, Rows] = {}
+        sent = {request.vector for request in task.sums.values()}
+        for hook, shift in zip(self.parts, shifts, strict=True):
             # A memory that is sent follows the client's true update. The server derives any other memory from the
             # update that it has decoded, so the client must do the same.
-            deltas = computed if sent.intersection(half.memories) else lane.deltas
-            kept = half.remember(*copy_for_plugin(half, (before, Trained(deltas, lane.steps, way, shift, fisher))))
-            found |= {name: _cast_to_float32(rows) for name, rows in kept.items()}
-        missing = set(self.names) - set(found)
+            deltas = computed if sent.intersection(hook.memories) else lane.deltas
+            returned = hook.remember(
+                *copy_for_plugin(hook, (before, Trained(deltas, lane.steps, effective_lr, shift, fisher)))
+            )
+            vectors |= {name: _cast_to_float32(rows) for name, rows in returned.items()}
+        missing = set(self.names) - set(vectors)
         assert not missing, (
-            f"a client hook declares the memories {sorted(missing)}, but `remember` does not return them"
+            f"a client hook declares the stored vectors {sorted(missing)}, but `after_training` does not return them"
         )
-        return found
+        return vectors
 
     def read(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
-        """Read the clients' stored vectors like `Memory.read`, but reuse those already read for the current lane."""
-        if self._last is not None and name in self._last.before.own and _are_equal(self._last.clients, clients):
-            return np.arange(len(clients)), self._last.before.own[name]
+        """Return which of the clients have a stored vector called `name`, and these vectors.
+
+        Vectors that were already read for the hooks of the same clients are reused.
+        """
+        if (
+            self._last_lane is not None
+            and name in self._last_lane.before.own
+            and _are_same_clients(self._last_lane.clients, clients)
+        ):
+            return np.arange(len(clients)), self._last_lane.before.own[name]
         return self._memories[name].read(clients)
 
     def get_server_copy(self, name: str) -> Rows | None:
-        """Return the server's copy of a vector for the lane that has just trained; None if the vector is not stored."""
-        half = next((half for half in self.parts if name in half.memories), None)
-        if half is None or self._last is None:
+        """Return what the server knows of a stored vector of the clients that have just trained, one row per client.
+
+        Compression encodes the change from this copy. Return None if no hook stores a vector called `name`.
+        """
+        hook = next((hook for hook in self.parts if name in hook.memories), None)
+        if hook is None or self._last_lane is None:
             return None
-        return _cast_to_float32(half.known(copy_for_plugin(half, self._last.before))[name])
+        return _cast_to_float32(hook.known(copy_for_plugin(hook, self._last_lane.before))[name])
 
     def _build_hook_inputs(self, task: Task, clients: Ids) -> Before:
         own, seen = {}, np.zeros(len(clients), bool)
         for name in self.names:
-            places, rows = self._memories[name].read(clients)
-            own[name], seen[places] = _scatter_rows(rows, places, len(clients)), True
-        here = np.searchsorted(task.clients, clients)
+            positions, rows = self._memories[name].read(clients)
+            own[name], seen[positions] = _scatter_rows(rows, positions, len(clients)), True
+        cohort_rows = np.searchsorted(task.clients, clients)
         return Before(
             round=task.round,
             params=task.params[: self._trainer.layout.size],
             own=own,
             seen=seen,
             shared=task.order.shared,
-            numbers={name: each[here] for name, each in task.order.numbers.items()},
+            numbers={name: values[cohort_rows] for name, values in task.order.numbers.items()},
             rate=task.order.rate * self._trainer.get_learning_rate(task.round),
             gradient=self._trainer.compute_full_gradients(task.params, clients, task.round)
             if self._needs_gradients
@@ -132,17 +146,17 @@ class ClientHooks:
         )
 
 
-def _are_equal(some: Ids, others: Ids) -> bool:
+def _are_same_clients(some: Ids, others: Ids) -> bool:
     return some is others or np.array_equal(some, others)
 
 
-def _scatter_rows(rows: Rows, places: npt.NDArray[np.int64], count: int) -> Rows:
+def _scatter_rows(rows: Rows, positions: npt.NDArray[np.int64], count: int) -> Rows:
     """Return `count` rows on the same device: `rows` at `places`, and zeros elsewhere."""
-    if len(places) == count:
+    if len(positions) == count:
         return rows
-    found = np.zeros((count, rows.shape[1]), np.float32, like=rows)
-    found[places] = rows
-    return found
+    scattered = np.zeros((count, rows.shape[1]), np.float32, like=rows)
+    scattered[positions] = rows
+    return scattered
 
 
 def _cast_to_float32(rows: Rows) -> Rows:

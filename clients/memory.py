@@ -1,10 +1,10 @@
-"""The stored vectors of one node's clients, such as each client's last update h_i.
+"""Store one vector per client between rounds, such as each client's last update for FedVARP or MIFA.
 
-Writes are transactional. They go to free rows and stay *pending* until a task for a later round commits them. A second
-task for the same round discards them and reads the old rows, so a repeated call cannot count twice.
+Writes are transactional. They go to free rows and stay *pending* until a later round begins. A second task for the same
+round discards them and reads the old rows, so a repeated message cannot count twice.
 
-Rows are allocated in blocks. A block lies on the host's GPU while there is room, and otherwise in RAM or in a
-memory-mapped file. Rows are always read onto the host's device, so where a block lies does not change any result.
+Rows are allocated in blocks. A block is on the GPU if there is enough free memory, and otherwise in RAM or in a
+memory-mapped file. Rows are always read onto the training device, so a block's location does not change any result.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from fedsim.clients.device import CPU, Array, ArrayDevice
 from fedsim.clients.formats import Ids, MemoryType, Rows, StorageFormat
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
-"""A block has this many bytes, or this many rows if rows are small."""
+"""Storage for vectors is allocated in blocks of at most this many bytes and this many rows."""
 Slots = list[int]
 Places = dict[int, int]
-"""Maps a client to the slot that holds its row."""
+"""Maps a client ID to the number of the row (slot) that holds the client's stored vector."""
 
 
 def _sort_clients_and_slots(places: Places) -> tuple[Ids, Slots]:
-    """Return the clients that have a row, in ascending order, and their slots."""
+    """Return the sorted IDs of the clients that have a stored vector, and the row number (slot) of each vector."""
     clients = sorted(places)
     return np.array(clients, np.int64), [places[client] for client in clients]
 
 
 class Memory:
-    """One stored vector for each client of a node. Only clients that have taken part use space.
+    """Stores one vector per client between rounds, such as its last update. Clients without a vector use no space.
 
     Parameters
     ----------
-    size : the length d of a vector.
+    size : the length of a vector.
     dtype : float32, bfloat16 (half the space) or int8 (a quarter).
-    path : a file to map for rows that are not on a GPU (`tier: disk`); None keeps them in RAM.
-    seed, name : key the stochastic rounding of int8, together with round, client and coordinate.
-    device : the device on which rows are returned, and kept while they fit.
+    path : a file to map into memory for the vectors that are not on a GPU (`tier: disk`). None keeps them in RAM.
+    seed, name : seed the stochastic rounding of int8, together with the round, the client and the coordinate.
+    device : the device on which vectors are returned. They are also stored there as long as they fit.
     """
 
     def __init__(
@@ -62,25 +62,25 @@ class Memory:
         self._blocks: list[Array] = []
         self._host_blocks = 0
         self._free: list[int] = []
-        self._known: Places = {}
+        self._committed: Places = {}
         self._pending: Places = {}
         self._round = 0
         self.reads_pending = False
-        """Whether `read` sees the writes of the open round, in which a buffered client can deliver twice."""
+        """Whether `read` sees uncommitted writes. In asynchronous training, a client can send twice in one step."""
 
     @property
     def num_clients(self) -> int:
-        """The number of clients with a committed row."""
-        return len(self._known)
+        """The number of clients that have a stored vector, not counting the uncommitted writes of the current round."""
+        return len(self._committed)
 
     @property
     def nbytes(self) -> int:
-        """The bytes of all rows, including pending and free ones."""
+        """The number of bytes allocated for stored vectors, including uncommitted and unused rows."""
         return len(self._blocks) * self._block_bytes
 
     @property
     def gpu_nbytes(self) -> int:
-        """The part of `nbytes` that lies on a GPU."""
+        """The number of bytes of GPU memory allocated for stored vectors."""
         return (len(self._blocks) - self._host_blocks) * self._block_bytes
 
     @property
@@ -88,7 +88,7 @@ class Memory:
         return self._rows_per_block * self._format.row_bytes
 
     def open(self, round: int) -> None:
-        """Start writing `round`: commit the writes of an earlier round, or discard those of an earlier attempt."""
+        """Start a round: commit the vectors written in an earlier round, or discard those of an earlier attempt."""
         if round == self._round:
             self._free += self._pending.values()
             self._pending = {}
@@ -97,44 +97,51 @@ class Memory:
             self._round = round
 
     def commit(self) -> None:
-        """Make the pending writes permanent."""
-        self._free += [self._known[client] for client in self._pending if client in self._known]
-        self._known |= self._pending
+        """Make the vectors written in the current round permanent, so that they replace the clients' previous ones."""
+        self._free += [self._committed[client] for client in self._pending if client in self._committed]
+        self._committed |= self._pending
         self._pending = {}
 
     def stored(self, clients: Ids, deltas: Rows) -> Rows:
-        """Return the clients' vectors (k, d) as they will be read back, that is, rounded to the number format."""
+        """Return the clients' vectors with the rounding that storing them as bfloat16 or int8 would cause."""
         return self._format.round_trip(deltas, clients, self._round)
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
-        """Return the positions in `clients` of those that have a committed row, and a copy of these rows (k, d)."""
+        """Return the positions in `clients` of those that have a stored vector, and float32 copies of these vectors."""
         ids = clients.tolist()
-        slots = {place: self._known[client] for place, client in enumerate(ids) if client in self._known}
+        slots = {position: self._committed[client] for position, client in enumerate(ids) if client in self._committed}
         if self.reads_pending and self._pending:
-            slots |= {place: self._pending[client] for place, client in enumerate(ids) if client in self._pending}
+            slots |= {position: self._pending[client] for position, client in enumerate(ids) if client in self._pending}
             slots = dict(sorted(slots.items()))
         return np.array([*slots], np.int64), self._format.decode(self._device.put(self._copy_rows([*slots.values()])))
 
     def contains(self, clients: Ids) -> npt.NDArray[np.bool_]:
-        """Return which of the clients have a committed row."""
-        return np.array([client in self._known for client in clients.tolist()], bool)
+        """Return a boolean mask that says which of the clients have a committed stored vector."""
+        return np.array([client in self._committed for client in clients.tolist()], bool)
 
     def write(self, clients: Ids, deltas: Rows) -> None:
-        """Store the clients' vectors (k, d) as pending writes of the open round."""
+        """Store a new vector for each of the clients. The write is committed when the next round begins."""
         places = self._write_to_free_slots(clients, self._format.encode(deltas, clients, self._round))
         self._free += [self._pending[client] for client in places if client in self._pending]
         self._pending |= places
 
     def overwrite(self, clients: Ids, row: Rows) -> None:
-        """Set the clients' committed rows to one vector (d,). Unlike `write`, this is visible in the open round."""
+        """Set the stored vector of all given clients to the same value.
+
+        Unlike `write`, this takes effect immediately.
+        """
         for first in range(0, len(clients), self._rows_per_block):  # This bounds the size of the copies.
-            some = clients[first : first + self._rows_per_block]
-            self._free += [self._known.pop(client) for client in some.tolist() if client in self._known]
-            rows = np.broadcast_to(row, (len(some), self.size))
-            self._known |= self._write_to_free_slots(some, self._format.encode(rows, some, self._round))
+            block_clients = clients[first : first + self._rows_per_block]
+            self._free += [
+                self._committed.pop(client) for client in block_clients.tolist() if client in self._committed
+            ]
+            rows = np.broadcast_to(row, (len(block_clients), self.size))
+            self._committed |= self._write_to_free_slots(
+                block_clients, self._format.encode(rows, block_clients, self._round)
+            )
 
     def _write_to_free_slots(self, clients: Ids, stored: Array) -> Places:
-        """Copy encoded rows into free slots, and return the slot of each client."""
+        """Copy encoded vectors into unused rows of the storage, and return each client's row number (slot)."""
         while len(self._free) < len(stored):
             self._add_block()
         first = len(self._free) - len(stored)
@@ -148,7 +155,7 @@ class Memory:
         return dict(zip(clients.tolist(), slots, strict=True))
 
     def _copy_rows(self, slots: Slots) -> Array:
-        """Return a copy of the encoded rows in some slots."""
+        """Return a copy of the stored vectors with the given row numbers, without decoding them."""
         if not slots:
             return np.empty((0, self._format.width), self._format.kind)
         if len(self._blocks) == 1:  # One call copies all rows.
@@ -157,7 +164,7 @@ class Memory:
         return np.stack([self._get_row(slot) for slot in slots])
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Set the vectors to those at the end of `round`: commit its writes, or discard a later round's."""
+        """Bring the stored vectors to the end of `round`: commit that round's writes, or discard a later round's."""
         if self._round > round:
             self.open(self._round)  # Opening a round again discards its writes.
             self._round = round
@@ -165,15 +172,15 @@ class Memory:
             self.commit()
 
     def items(self) -> Iterator[tuple[int, Array]]:
-        """Commit the pending writes, then yield (client, encoded row) in ascending order of clients."""
+        """Commit the pending writes, then yield each client's ID with its encoded stored vector, in order of ID."""
         self.commit()
-        for client, slot in sorted(self._known.items()):
+        for client, slot in sorted(self._committed.items()):
             yield client, self._get_row(slot)
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write the client ids and their vectors to two files: the path prefix plus `.ids.npy` and `.rows.npy`."""
+        """Write the client IDs and their stored vectors to `<stem>.ids.npy` and `<stem>.rows.npy` in `folder`."""
         self.commit()
-        np.save(folder / f"{stem}.ids.npy", _sort_clients_and_slots(self._known)[0])
+        np.save(folder / f"{stem}.ids.npy", _sort_clients_and_slots(self._committed)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
             header = {"descr": self._format.saved_kind.str, "fortran_order": False, "shape": shape}
@@ -182,36 +189,36 @@ class Memory:
                 file.write(row.tobytes())
 
     def load(self, folder: Path, stem: str, round: int) -> None:
-        """Replace all rows by those that `save` wrote after `round`."""
+        """Replace all stored vectors with those in the checkpoint files that `save` wrote after `round`."""
         self.clear()
         self._round = round
         rows = np.load(folder / f"{stem}.rows.npy", mmap_mode="r", allow_pickle=False)
-        self._known = self._write_to_free_slots(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
+        self._committed = self._write_to_free_slots(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
 
     def clear(self) -> None:
-        """Remove the rows of all clients."""
-        self._free += [*self._known.values(), *self._pending.values()]
-        self._known, self._pending, self._round = {}, {}, 0
+        """Remove the stored vectors of all clients."""
+        self._free += [*self._committed.values(), *self._pending.values()]
+        self._committed, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> dict[str, Array]:
-        """Return the committed and the pending rows as NumPy arrays, for `load_snapshot`."""
+        """Return the committed and the pending stored vectors as NumPy arrays, which `load_snapshot` can restore."""
         arrays: dict[str, Array] = {"round": np.array([self._round], np.int64)}
-        for prefix, slot_of in (("", self._known), ("pending_", self._pending)):
+        for prefix, slot_of in (("", self._committed), ("pending_", self._pending)):
             arrays[f"{prefix}ids"], slots = _sort_clients_and_slots(slot_of)
             arrays[f"{prefix}rows"] = np.asarray(self._copy_rows(slots)).view(self._format.saved_kind)
         return arrays
 
     def load_snapshot(self, snapshot: Mapping[str, Array]) -> None:
-        """Replace all rows by those of a `snapshot`."""
+        """Replace all stored vectors, including pending writes, with the arrays that `snapshot` returned."""
         self.clear()
         self._round = int(snapshot["round"][0])
-        self._known = self._write_to_free_slots(snapshot["ids"], snapshot["rows"])
+        self._committed = self._write_to_free_slots(snapshot["ids"], snapshot["rows"])
         self._pending = self._write_to_free_slots(snapshot["pending_ids"], snapshot["pending_rows"])
 
     def weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-        """Return the weighted sum (d,) of the stored vectors, added in ascending order of clients.
+        """Return the sum of all clients' stored vectors, each multiplied by `weights[client]`, in order of client ID.
 
-        An audit compares this sum with the server's running mean.
+        `memory.audit` compares this sum with the server's running mean.
         """
         total = self._device.put(np.zeros(self.size))
         for client, stored in self.items():
@@ -224,7 +231,7 @@ class Memory:
         return row
 
     def _add_block(self) -> None:
-        """Add a block of free slots, on the GPU if there is room."""
+        """Allocate storage for more vectors, on the GPU if it has enough free memory."""
         shape = (self._rows_per_block, self._format.width)
         block = self._device.allocate(shape, self._format.kind)
         first = len(self._blocks) * self._rows_per_block
@@ -233,7 +240,7 @@ class Memory:
         self._free[:0] = range(first + self._rows_per_block - 1, first - 1, -1)
 
     def _allocate_host_block(self, shape: tuple[int, int]) -> Array:
-        """Allocate a block in RAM, or at the end of the mapped file."""
+        """Allocate storage for more vectors in RAM, or at the end of the memory-mapped file."""
         block: Array
         if self.path is not None:
             offset = self._host_blocks * self._block_bytes

@@ -1,4 +1,4 @@
-"""The numerical settings that make results bitwise reproducible, and a record of the machine."""
+"""Set the PyTorch, MKL and CUDA options that make results bitwise reproducible, and describe the machine."""
 
 from __future__ import annotations
 
@@ -69,35 +69,38 @@ def pin_numerics(device: str = "cpu") -> dict[str, str | int]:
 
 @lru_cache(maxsize=1)
 def _detect_mkl_branch(wanted: str) -> str:
-    """Return the branch that MKL uses. Warn once if MKL was initialized with a branch other than `wanted`."""
+    """Return the instruction set (MKL_CBWR branch) that Intel MKL uses, and warn once if it differs from `wanted`."""
     import torch
 
-    asked = getattr(ctypes.CDLL(torch._C.__file__), "mkl_serv_cbwr_get", None)
-    if asked is None:  # PyTorch was built without MKL, or its MKL lacks this function.
+    get_branch = getattr(ctypes.CDLL(torch._C.__file__), "mkl_serv_cbwr_get", None)
+    if get_branch is None:  # PyTorch was built without MKL, or its MKL lacks this function.
         return wanted
-    number = asked(-1)  # -1 requests the branch and its strict flag.
-    found = BRANCHES.get(number, str(number))
+    number = get_branch(-1)  # -1 requests the branch and its strict flag.
+    actual = BRANCHES.get(number, str(number))
     # AUTO means that the processor lacks the branch, which is the same in every process.
-    if found not in (wanted, "AUTO"):
+    if actual not in (wanted, "AUTO"):
         log.warning(
-            "parameters may differ in their last bits from those of other processes: MKL was used before fedsim "
-            "could choose its instruction set, and this cannot be changed afterwards (%s, not %s); put "
+            "results may not be bitwise reproducible, because Intel MKL was used before fedsim could choose its "
+            "instruction set (MKL uses %s instead of %s); put "
             "`import fedsim` before the first computation, or start Python with MKL_CBWR=%s",
-            found,
+            actual,
             wanted,
             wanted,
         )
-    return found
+    return actual
 
 
 @lru_cache(maxsize=1)
 def _get_threadpool_controller(modules: int) -> ThreadpoolController:
-    """Return a controller for the loaded libraries. `modules` is the cache key, so new imports trigger a new scan."""
+    """Return a cached controller for the thread pools of the loaded BLAS libraries.
+
+    `modules`, the number of imported modules, is the cache key, so a new import triggers a new scan.
+    """
     return ThreadpoolController()
 
 
 def configure_gpu(*, deterministic: bool) -> None:
-    """Allow only deterministic GPU kernels in this process, or also the others, TF32 and cuDNN's autotuner."""
+    """Restrict this process to deterministic GPU operations, or allow faster ones with TF32 and cuDNN autotuning."""
     fast = not deterministic
     # Deterministic mode would fill every new tensor with NaN, which is wasted: the kernels write before they read.
     _set_gpu_settings((deterministic, deterministic, False, False, fast, fast, fast))
@@ -105,7 +108,7 @@ def configure_gpu(*, deterministic: bool) -> None:
 
 @contextmanager
 def restoring_gpu_settings() -> Iterator[None]:
-    """Restore PyTorch's GPU settings after a run in the caller's process. The runs of a study may overlap."""
+    """Restore PyTorch's global GPU settings, such as TF32, after a `with` block. Several such blocks may overlap."""
     _gpu_runs.append(_gpu_runs[0] if _gpu_runs else _get_gpu_settings())
     try:
         yield
@@ -122,7 +125,7 @@ def _get_gpu_settings() -> tuple[bool, ...]:
         _deterministic,
         torch.are_deterministic_algorithms_enabled(),
         torch.is_deterministic_algorithms_warn_only_enabled(),
-        *(getattr(owner, name) for owner, name in _gpu_flags(torch)),
+        *(getattr(owner, name) for owner, name in _list_gpu_flags(torch)),
     )
 
 
@@ -132,11 +135,11 @@ def _set_gpu_settings(settings: tuple[bool, ...]) -> None:
 
     _deterministic, algorithms, warn_only, *flags = settings
     torch.use_deterministic_algorithms(algorithms, warn_only=warn_only)
-    for (owner, name), value in zip(_gpu_flags(torch), flags, strict=True):
+    for (owner, name), value in zip(_list_gpu_flags(torch), flags, strict=True):
         setattr(owner, name, value)
 
 
-def _gpu_flags(torch: Any) -> list[tuple[Any, str]]:
+def _list_gpu_flags(torch: Any) -> list[tuple[Any, str]]:
     return [
         (torch.utils.deterministic, "fill_uninitialized_memory"),
         (torch.backends.cudnn, "benchmark"),

@@ -18,23 +18,26 @@ from fedsim.core.rng import bits, digest
 EXACT = 8192
 """Vectors up to this length are not projected."""
 WIDTH = 2048
-"""The number of buckets for longer vectors; the relative error of a squared norm is about sqrt(2 / WIDTH)."""
+"""The length of a projected vector. The relative error of a squared norm is about sqrt(2 / length)."""
 
 
 class RandomProjection:
-    """Projects rows (k, d) to (k, width). For d <= EXACT, or with `exact`, it only converts them to float64."""
+    """Shortens long vectors to 2048 entries with a seeded random projection that preserves norms in expectation.
+
+    Vectors of up to 8192 entries, and all vectors if `exact` is set, are only converted to float64.
+    """
 
     def __init__(self, seed: int, size: int, *, exact: bool = False) -> None:
         self._exact = exact or size <= EXACT
         self.width = size if self._exact else WIDTH
         if not self._exact:
-            drawn = bits(digest(seed, "sketch"), np.arange(size))
+            random_bits = bits(digest(seed, "sketch"), np.arange(size))
             # The lowest bits choose the bucket, and the highest bit the sign.
-            self._bucket = (drawn % np.uint64(WIDTH)).astype(np.int64)
-            self._sign = np.where(drawn >> np.uint64(63), 1.0, -1.0)
+            self._bucket = (random_bits % np.uint64(WIDTH)).astype(np.int64)
+            self._sign = np.where(random_bits >> np.uint64(63), 1.0, -1.0)
 
     def to_device(self, device: ArrayDevice) -> RandomProjection:
-        """Return the same projection with its tables on a device, so that they are not uploaded for each row."""
+        """Return the same projection with its index tables on `device`, so that they are not copied for each vector."""
         moved = copy(self)
         if not self._exact:
             moved._bucket = device.put_cached("sketch buckets", self._bucket)
@@ -42,10 +45,10 @@ class RandomProjection:
         return moved
 
     def apply(self, rows: npt.NDArray[np.float32]) -> Vector:
-        """Return the projected rows as a float64 NumPy array."""
+        """Project each row of `rows` to a shorter vector, and return the results as a float64 NumPy array."""
         if self._exact:
             return np.asarray(rows).astype(np.float64)
         sketched = np.empty((len(rows), self.width))
-        for place, row in enumerate(rows):
-            sketched[place] = np.bincount(self._bucket, weights=self._sign * row, minlength=self.width)
+        for index, row in enumerate(rows):
+            sketched[index] = np.bincount(self._bucket, weights=self._sign * row, minlength=self.width)
         return sketched

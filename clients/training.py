@@ -1,4 +1,4 @@
-"""The trainer: it builds the model, chooses a kernel and a lane size, and runs the clients' local training."""
+"""Run the clients' local training: build the model, and choose how to train it and how many clients at a time."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ from fedsim.system.memory_limit import describe_allocation_error, is_allocation_
 from fedsim.task import Loss, usual_loss
 
 _GROUP_BYTES = 1 << 22
-"""The total size of the updates that the sequential kernel returns at a time."""
+"""If clients train one at a time, the total size of the updates that are collected before they are summed."""
 TRIAL_EXAMPLES = 4
 """The number of examples on which a custom model or loss is tested before training."""
 
@@ -70,12 +70,17 @@ def check_update_clipping(bound: float | None, layout: Layout) -> None:
 
 
 class Trainer:
-    """Trains the clients of a run, lane by lane. An update depends only on (seed, round, client) and the parameters.
+    """Runs the local training of a run's clients. An update depends only on the seed, round, client and starting model.
 
-    Creating a trainer fixes the numerical settings of the process: one PyTorch thread and one MKL code path
-    (`fedsim.clients.numerics.pin_numerics`).
+    Models are passed as flat vectors: the trainable parameters, followed by the buffers. Creating a trainer makes the
+    process numerically reproducible, which limits PyTorch to one thread and Intel MKL to one instruction set.
 
-    `foreign` is custom local work. Without it, clients train with the configured optimizer.
+    Parameters
+    ----------
+    config : the scenario's `model` section.
+    work : the scenario's `client` section.
+    loss : the training loss. By default, it is chosen from the type of the targets.
+    custom_work : the user's own training code. Without it, clients train with the configured optimizer.
 
     Raises
     ------
@@ -106,11 +111,11 @@ class Trainer:
         self.module = module = self.create_module()
         self.layout: Layout = build_layout(module, config.buffer_mode)
         self.segments = Segments(self.layout)
-        """The roles of the model's tensors. All are shared, except in a `PersonalTrainer`."""
+        """Which tensors of the model are shared, private or frozen. Without personalization, all are shared."""
         self.state_size = 0
         """The number of entries that a personalization method stores for each client."""
         check_update_clipping(work.clip_update, self.layout)
-        self._own = flatten_module(module, config.buffer_mode) if config.keeps_values else None
+        self._initial_values = flatten_module(module, config.buffer_mode) if config.keeps_values else None
         self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
         self._lora = find_lora(config)
@@ -126,13 +131,13 @@ class Trainer:
         self._examples: Source | None = None
         self._fisher_module: torch.nn.Module | None = None
         self._loaded: VectorizedModule | None = None
-        self._held: ModuleBuffers | None = None
+        self._module_buffers: ModuleBuffers | None = None
         if config.brought or foreign is not None:
             self._loaded = VectorizedModule(
                 module, self.layout, config.buffer_mode, self._device, self._loss, lent=foreign is not None, base=base
             )
-            self._held = self._loaded.held if any(True for _ in module.buffers()) else None
-        self._found: ModuleCheckResult | None = None
+            self._module_buffers = self._loaded.held if any(True for _ in module.buffers()) else None
+        self._module_check: ModuleCheckResult | None = None
         if foreign is not None and self._loaded is not None:
             self.plan = KernelChoice(CustomKernel.name, 1, foreign.describe())
             self._kernel: Kernel = CustomKernel(foreign.open(self._loaded, data, work, seed))
@@ -142,15 +147,18 @@ class Trainer:
         # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
         fitting = count_fitting(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
         self.group = fitting if self.plan.is_sequential else self.plan.lane
-        plain = self._held is None and not find_paused_tensors(self._lora, self.layout, 1)
+        plain = self._module_buffers is None and not find_paused_tensors(self._lora, self.layout, 1)
         self.cutter = LaneSplitter(self._kernel, self.group, work.clip_update) if plain else None
-        """Splits clients into lanes that can be batched with those of other nodes.
+        """Splits clients into groups (lanes) that can be batched with the clients of other nodes.
 
-        It is None if the model has buffers or paused tensors, which need `train_lanes`.
+        It is None if the model has buffers or tensors that pause in some rounds. Only `train_lanes` handles these.
         """
 
     def create_module(self, *numbers: int) -> torch.nn.Module:
-        """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
+        """Build a new `nn.Module` with initial weights.
+
+        `numbers` extend the seed, so gossip clients can start differently.
+        """
         shape, fields = self._data.input_shape, find_fields(self._data)
         return build(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
 
@@ -159,41 +167,55 @@ class Trainer:
         config, module, loss, shape, sample = self._config, self.module, self._loss, self._data.input_shape, None
         if config.trained_by == "sequential" and not loss.brought:
             # The tests would cost several training steps of a large model, on every host.
-            self._found = ModuleCheckResult("sequential", "the model is pretrained")
+            self._module_check = ModuleCheckResult("sequential", "the model is pretrained")
         elif config.brought or loss.brought:
-            sample = self._sample()
-            self._found = check_module(config, module, *sample, loss, self._outputs)
+            sample = self._get_trial_batch()
+            self._module_check = check_module(config, module, *sample, loss, self._outputs)
         device = str(self._device)
-        choice = choose_kernel(config, self.work, module, shape, device, loss, tokens=self._tokens, found=self._found)
+        choice = choose_kernel(
+            config, self.work, module, shape, device, loss, tokens=self._tokens, found=self._module_check
+        )
         if self._device.type == "cpu" and not self._tokens:
             choice = tune(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
             return choice
-        return KernelCheck(module, loss, self._held, *sample, self._seed, self._build_kernel).confirm_choice(choice)
+        return KernelCheck(module, loss, self._module_buffers, *sample, self._seed, self._build_kernel).confirm_choice(
+            choice
+        )
 
-    def _sample(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return a few examples of the client with the most data."""
+    def _get_trial_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
         client = int(np.argmax(self._counts))
         # Repeat examples if the client has too few.
         positions = np.arange(TRIAL_EXAMPLES) % max(1, int(self._counts[client]))
-        found = create_source(self._data, self._device).rows(np.array([client]), positions[None])
-        return found[0][0], found[1][0]
+        examples = create_source(self._data, self._device).rows(np.array([client]), positions[None])
+        return examples[0][0], examples[1][0]
 
     def _build_kernel(self, choice: KernelChoice, data: ClientData, work: LocalWork) -> Kernel:
-        """Build the chosen kernel. `found` is the result of testing a custom model or loss on a few examples."""
+        """Build the chosen implementation of local training (the kernel) for some data and training settings."""
         if isinstance(data, QuadraticData):
             return QuadraticKernel(data, work, self._seed)
-        module, found = self.module, self._found
+        module, module_check = self.module, self._module_check
         common = (self.layout, data, work, self._seed, self._device)
-        few, unused = ((), frozenset[int]()) if found is None else (found.resting, found.unused)
+        norm_layers, unused = (
+            ((), frozenset[int]()) if module_check is None else (module_check.resting, module_check.unused)
+        )
         if choice.chain is not None and not choice.is_sequential:
             return LaneKernel(ConvolutionStepper(choice.chain), *common)
         if choice.chain is not None:
-            return ConvolutionKernel(choice.chain, module, self._loss, *common, held=self._held, own=found is not None)
+            return ConvolutionKernel(
+                choice.chain, module, self._loss, *common, held=self._module_buffers, own=module_check is not None
+            )
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(TunedSequentialKernel, choice.tuning)
             return kind(
-                module, self._loss, *common, held=self._held, own=found is not None, few=few, backward=choice.backward
+                module,
+                self._loss,
+                *common,
+                held=self._module_buffers,
+                own=module_check is not None,
+                few=norm_layers,
+                backward=choice.backward,
             )
         if choice.kernel == "stack":
             return LaneKernel(StackStepper(self.layout, self._loss), *common)
@@ -201,11 +223,11 @@ class Trainer:
 
     @property
     def kernel(self) -> Kernel:
-        """The kernel that trains the clients."""
+        """The implementation of local training that this trainer has chosen for the model."""
         return self._kernel
 
     def with_work(self, work: LocalWork, seed: int) -> Trainer:
-        """Return a trainer for the same module and lanes, with other settings and another seed for its batches."""
+        """Return a trainer that shares this one's module, but has other training settings and another batch seed."""
         assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
         other = copy(self)
         other.work, other._seed, other.cutter = work, seed, None
@@ -218,61 +240,70 @@ class Trainer:
         return f"{self.plan.kernel}, trains {clients} at a time on {self._device} ({self.plan.reason})"
 
     def create_initial_model(self, *numbers: int) -> Parameters:
-        """Return the initial model (d + b,). `numbers` extend the seed, so that gossip clients start differently."""
-        own = None if self._own is None else self._own[: self.layout.size]
-        drawn = self._config.start(self.layout, self._seed, *numbers, own=own)
-        if self._own is None:
+        """Return the initial model as a flat vector.
+
+        `numbers` extend the seed, so gossip clients can start differently.
+        """
+        initial = None if self._initial_values is None else self._initial_values[: self.layout.size]
+        drawn = self._config.start(self.layout, self._seed, *numbers, own=initial)
+        if self._initial_values is None:
             assert drawn is not None, "a model that keeps no values of its own has an initializer"
             return drawn
-        buffers = self._own[self.layout.size :]
+        buffers = self._initial_values[self.layout.size :]
         # A module that initializes itself is built again for each gossip client, so that they start differently.
         if drawn is None and numbers and self._config.start_file is None:
             drawn = flatten_module(self.create_module(*numbers), self._config.buffer_mode)[: self.layout.size]
-        return self._own.copy() if drawn is None else np.concatenate([drawn, buffers])
+        return self._initial_values.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def complete(self, params: Parameters) -> Parameters:
-        """Return the whole model for the server's model (d + b,). They differ only if some tensors are not shared."""
+        """Return the full flat model for the server's model `params`. The two differ only under personalization."""
         return params
 
     def client_models(self, params: Parameters, clients: Ids) -> tuple[Parameters, npt.NDArray[np.bool_]]:
-        """Return the whole model (C, ...) of each client, and whether the client has a personal state (C,).
+        """Return each client's full model, and a mask of the clients that have a personal state.
 
-        `params` is the server's model (d + b,), or one for each client (C, d + b).
+        `params` is the server's model, or one row per client. Without personalization, every client simply gets
+        `params`.
         """
         return np.broadcast_to(params, (len(clients), self.layout.total)), np.zeros(len(clients), bool)
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return each client's personalized model (C, d + b), if the custom training code defines `personalize`."""
+        """Return each client's personalized model if custom training code defines `personalize`, or else `models`."""
         kernel = self._kernel
         return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
 
     @property
     def personal_names(self) -> tuple[str, ...]:
-        """The tensors in which `client_models` can differ from the server's model, in the order of the whole layout."""
+        """The names of the tensors in which a client's personalized model can differ from the server's model."""
         buffers = self.segments.whole.buffers
         if self.work.work.personalizes:  # Custom work may change any of them.
             return self.segments.whole.names + buffers.writable_names
         return buffers.writable_names if buffers.local else ()
 
     def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
-        """Split rows (C, n) with the entries of some tensors into arrays (C, *shape), as `to_state_dict` returns them.
+        """Split flat rows, one per client, into the tensors called `names`.
+
+        Return them as arrays with a leading client axis.
 
         A tensor that the module holds under several names is returned under each of them.
         """
-        layout, first, found = self.segments.whole, 0, {}
+        layout, first, arrays = self.segments.whole, 0, {}
         tensors: dict[str, torch.Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
         tensors |= self.module.named_buffers(remove_duplicate=False)
         for name in names:
             part = torch.from_numpy(rows[:, first : first + tensors[name].numel()])
             first += part.shape[1]
-            if name in layout.buffers.names and self._held is not None:
-                part = self._held.decode(layout.buffers.names.index(name), part)
+            if name in layout.buffers.names and self._module_buffers is not None:
+                part = self._module_buffers.decode(layout.buffers.names.index(name), part)
             values = (part.float() if part.dtype == torch.bfloat16 else part).reshape(-1, *tensors[name].shape)
-            found[id(tensors[name])] = values.numpy()
-        return {name: found[id(tensor)] for name, tensor in tensors.items() if id(tensor) in found}
+            arrays[id(tensors[name])] = values.numpy()
+        return {name: arrays[id(tensor)] for name, tensor in tensors.items() if id(tensor) in arrays}
 
     def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
-        """Convert a model (d + b,) to the module's `state_dict()`. `model.save` says whether it is complete."""
+        """Convert a flat model vector to a `state_dict` of NumPy arrays.
+
+        `model.save` says if frozen tensors are included.
+        """
         if self._loaded is None:  # A built-in model has no other tensors.
             return dict(self.layout.views(params))
         self._loaded.load(params)
@@ -280,7 +311,7 @@ class Trainer:
 
     @property
     def example_flops(self) -> float:
-        """The forward FLOPs per example in layers with weights. For a custom module, all layers count as linear."""
+        """The estimated FLOPs of the forward pass for one example. For a custom module, all layers count as linear."""
         if self._config.trained_by == "sequential":
             fields = find_fields(self._data)
             shape = self._data.input_shape if fields is None else fields.fields[0].shape
@@ -294,26 +325,26 @@ class Trainer:
         return self.work.rate(round)
 
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
-        """Return the gradient (C, d) of each client's objective over all its examples.
+        """Return the gradient of each client's loss over all its examples, with one row per client.
 
-        `round` seeds the module's random draws, such as dropout.
+        `round` seeds the module's random draws, such as dropout masks.
         """
-        return np.concatenate([-lane.deltas for lane in self._full_batch_step(params, clients, round)])
+        return np.concatenate([-lane.deltas for lane in self._take_full_batch_step(params, clients, round)])
 
     def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
-        """Return each client's mean loss (C,) over all its examples, with the module in eval mode."""
+        """Return each client's mean loss over all its examples for the model `params`, with the module in eval mode."""
         if not self._config.brought:  # Built-in models behave the same in train and eval mode.
             # Copy, because the next lane overwrites this lane's arrays.
-            return np.concatenate([lane.losses.copy() for lane in self._full_batch_step(params, clients, 1)])
+            return np.concatenate([lane.losses.copy() for lane in self._take_full_batch_step(params, clients, 1)])
         assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)
-        module, found = self._loaded.module, np.zeros(len(clients))
+        module, losses = self._loaded.module, np.zeros(len(clients))
         with torch.no_grad(), generators.restoring_generators(self._device), evaluation_mode([module]):
-            for place in np.flatnonzero(self._counts[clients]):
-                x, y = self._all_examples(clients[place])
+            for row in np.flatnonzero(self._counts[clients]):
+                x, y = self._all_examples(clients[row])
                 generators.seed_from_key(rng.digest(self._seed, "draws"), self._device)
-                found[place] = self._loss.mean(module(x), y)
-        return found
+                losses[row] = self._loss.mean(module(x), y)
+        return losses
 
     def _all_examples(self, client: int) -> tuple[torch.Tensor, torch.Tensor]:
         if self._examples is None:
@@ -321,8 +352,8 @@ class Trainer:
         x, y = self._examples.rows(np.array([client]), np.arange(self._counts[client])[None])
         return x[0], y[0]
 
-    def _full_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
-        """Take one full-batch step with learning rate 1 for each client."""
+    def _take_full_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
+        """Take one full-batch step with learning rate 1 for each client, whose update is then its negative gradient."""
         if self._full_batch_trainer is None:
             examples, decay = max(1, int(self._counts.max(initial=1))), self.work.weight_decay
             work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
@@ -341,9 +372,9 @@ class Trainer:
     def compute_fisher(
         self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
     ) -> npt.NDArray[np.float32]:
-        """Return the diagonal Fisher information (C, d) of each client's examples, at its model params + delta.
+        """Return the diagonal Fisher information of each client's examples at its trained model, `params + delta`.
 
-        `personal` holds the clients' new states under personalization; see `LaneResult.personal`.
+        Under personalization, `personal` holds the clients' new personal states.
         """
         if isinstance(self._data, QuadraticData):
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
@@ -351,48 +382,48 @@ class Trainer:
             self._fisher_module = self.create_module().eval()
             share_frozen(self._fisher_module, self._device)
             self._fisher_module.to(self._device)
-        found = np.zeros(deltas.shape, np.float32, like=deltas)
-        for place in np.flatnonzero(self._counts[clients]):
-            x, _ = self._all_examples(clients[place])
-            local = copy_to_tensor(params[: self.layout.size] + deltas[place], self._device)
+        fisher = np.zeros(deltas.shape, np.float32, like=deltas)
+        for row in np.flatnonzero(self._counts[clients]):
+            x, _ = self._all_examples(clients[row])
+            local = copy_to_tensor(params[: self.layout.size] + deltas[row], self._device)
             parts = torch.split(local, list(self.layout.sizes))
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
             weights = {name: part.view(shape) for name, part, shape in shapes}
             total = compute_fisher_information(self._fisher_module, self._loss, weights, x)
-            found[place] = as_array((total / len(x)).float())
-        return found
+            fisher[row] = as_array((total / len(x)).float())
+        return fisher
 
     def compute_effective_step_size(self, round: int, steps: Ids) -> Vector:
-        """Return the effective step size (C,) of `steps` (C,) local steps: the distance moved under a gradient of 1.
+        """Return, for each client, how far its `steps` local steps would move a parameter whose gradient is always 1.
 
-        Without momentum this is the sum of the learning rates. Momentum makes it larger, because each gradient also
+        Without momentum, this is the sum of the learning rates. Momentum makes it larger, because each gradient also
         contributes to later steps.
         """
         work = self.work
         if not (work.rate_by_step or work.momentum):
             return steps * np.float64(work.rate(round))
-        ways, velocity = [0.0], 0.0  # ways[k] is the distance after k steps.
+        distances, velocity = [0.0], 0.0  # ways[k] is the distance after k steps.
         for step in range(1, int(steps.max(initial=0)) + 1):
             velocity = work.momentum * velocity + 1.0
             moved = 1.0 + work.momentum * velocity if work.nesterov else velocity
-            ways.append(ways[-1] + work.rate(round, step) * moved)
-        found: Vector = np.array(ways)[steps]
-        return found
+            distances.append(distances[-1] + work.rate(round, step) * moved)
+        step_sizes: Vector = np.array(distances)[steps]
+        return step_sizes
 
     @property
     def mixes_rounds(self) -> bool:
-        """Whether one lane can hold clients that train for different rounds. `Given.draws` then lists these rounds."""
+        """Whether clients that train for different rounds can be batched together, as asynchronous training needs."""
         work, kernel = self.work, self._kernel
         plain = isinstance(kernel, LaneKernel) and not work.augment and not has_random_examples(kernel.source)
         return work.constant_rate and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
     def carries(self) -> bool:
-        """Whether each client continues its shuffled pass across rounds (`client.carry_batches`); see `Given.taken`."""
+        """Whether each client resumes its shuffled data where it stopped in its last round (`carry_batches`)."""
         return self.work.carry_batches
 
     def predict_cost(self, clients: Ids) -> npt.NDArray[np.int64]:
-        """Return the predicted cost of each client's round (C,): the number of examples that it processes."""
+        """Return the number of examples that each client will process in a round, to estimate its training time."""
         if isinstance(self._data, QuadraticData):
             return np.full(len(clients), self.work.local_steps or self.work.epochs or 1, np.int64)
         return batches.count_processed_examples(self.work, self._counts[clients])
@@ -408,50 +439,57 @@ class Trainer:
         given: Callable[[Ids], Given] | None = None,
         foreign: CustomWorkInputs | None = None,
     ) -> Iterator[LaneResult]:
-        """Train clients (C,), given in ascending order, and yield their results lane by lane in that order.
+        """Train clients in groups (lanes), and yield the result of each group in order of client ID.
 
-        Each result's arrays are valid only until the next result is requested. Its deltas are relative to `params` and
+        Each result's arrays are valid only until the next result is requested. Its updates are relative to `params` and
         are clipped to `client.clip_update`.
 
         Parameters
         ----------
-        params : the starting model (d + b,), or one for each client (C, d + b).
-        kept : (C, w) the clients' optimizer state from earlier rounds; see `LaneResult.kept`.
-        buffers : (C, b) the clients' local buffers.
-        given : returns the extra training inputs of a lane's clients; see `Given`.
-        foreign : the stored states and broadcast vectors for custom work.
+        params : the flat starting model of all clients, or one row per client.
+        clients : the client IDs, in ascending order.
+        optimizer_state : the clients' optimizer states from earlier rounds, one row per client.
+        buffers : the clients' local buffers, one row per client.
+        build_adjustments : returns the strategy's changes to local training, such as a drift correction, for some
+            clients.
+        custom_inputs : the stored states and server vectors that custom training code receives.
 
         Raises
         ------
-        CapacityError : a lane does not fit in memory.
+        CapacityError : a group of clients does not fit in memory.
         """
         for first in range(0, len(clients), self.group):
             lane = slice(first, first + self.group)
             common = params if params.ndim == 1 else params[lane]
-            beside = PLAIN if given is None else given(clients[lane])
+            lane_adjustments = PLAIN if given is None else given(clients[lane])
             starts = (
-                common if beside.start is None else self._join_buffers(beside.start, common[..., self.layout.size :])
+                common
+                if lane_adjustments.start is None
+                else self._join_buffers(lane_adjustments.start, common[..., self.layout.size :])
             )
             if buffers is not None:
                 starts = self._join_buffers(starts, buffers[lane])
-            before = None if kept is None else kept[lane]
+            state = None if kept is None else kept[lane]
             try:
-                result = self.train(starts, clients[lane], round, before, beside, foreign)
+                result = self.train(starts, clients[lane], round, state, lane_adjustments, foreign)
             except torch.OutOfMemoryError as error:
-                raise CapacityError(self._out_of_memory_message(min(self.plan.lane, len(clients)))) from error
+                raise CapacityError(self._describe_out_of_memory(min(self.plan.lane, len(clients)))) from error
             except (MemoryError, RuntimeError) as error:
                 if is_allocation_error(error):  # This is not the client's fault, so `on_client_error` does not apply.
                     raise CapacityError(describe_allocation_error()) from error
                 raise
-            if beside.start is not None and not beside.relative:
+            if lane_adjustments.start is not None and not lane_adjustments.relative:
                 # Add in place. `+=` would also assign to the field, which is frozen.
-                result.deltas.__iadd__(beside.start - common[..., : self.layout.size])
+                result.deltas.__iadd__(lane_adjustments.start - common[..., : self.layout.size])
             if self.work.clip_update is not None:
                 clip_rows(result.deltas, self.work.clip_update)
             yield result
 
     def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
-        """Join the parameters of `starts` with `buffers` into (C, d + b). Either may be shared by all clients."""
+        """Return one flat model per client, with the parameters of `starts` and the given buffers.
+
+        Either may be shared.
+        """
         params = starts[..., : self.layout.size]
         count = len(params) if params.ndim > 1 else len(buffers)
         parts = (params, self.layout.size), (buffers, buffers.shape[-1])
@@ -466,23 +504,28 @@ class Trainer:
         given: Given = PLAIN,
         foreign: CustomWorkInputs | None = None,
     ) -> LaneResult:
-        """Train one lane from `starts` (d + b,) or (C, d + b), and return its unclipped updates; see `train_lanes`."""
+        """Train one group of clients for a round, and return their updates before clipping.
+
+        `params` is the flat starting model of all clients, or has one row per client.
+        """
         if paused := find_paused_tensors(self._lora, self.layout, round):
             given = replace(given, frozen=given.frozen | paused)
         if isinstance(self._kernel, CustomKernel):
             return self._kernel.train(params, clients, round, kept, given, foreign)
         # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
-        if self._held is None or self.plan.is_sequential:
+        if self._module_buffers is None or self.plan.is_sequential:
             return self._kernel.train(params, clients, round, kept, given)
-        rows = np.broadcast_to(params[..., self.layout.size :], (len(clients), self._held.size))
-        self._held.load(copy_to_tensor(rows[0], self._device))  # Constant buffers are the same for all clients.
+        rows = np.broadcast_to(params[..., self.layout.size :], (len(clients), self._module_buffers.size))
+        self._module_buffers.load(
+            copy_to_tensor(rows[0], self._device)
+        )  # Constant buffers are the same for all clients.
         result = self._kernel.train(params[..., : self.layout.size], clients, round, kept, given)
         return replace(result, buffers=rows)
 
-    def _out_of_memory_message(self, lane: int) -> str:
+    def _describe_out_of_memory(self, lane: int) -> str:
         if lane == 1:
             return f"out of memory on {self._device} with a single client: reduce client.batch_size or the model's size"
         return (
-            f"out of memory on {self._device} with {lane} clients in a lane: set `lane: {max(1, lane // 2)}` "
+            f"out of memory on {self._device} while training {lane} clients at once: set `lane: {max(1, lane // 2)}` "
             "(or less) in the `client` section of the scenario"
         )

@@ -1,20 +1,25 @@
-"""Compression of the vectors that a node's clients send, with optional error feedback.
+"""Compress the vectors that clients send to the server, with optional error feedback.
 
-Let C be the codec, x the vector, m the client's memory for it, and f = lr_t/lr_i if memories are rescaled to the
-current learning rate (else 1). "read" is what the server decodes:
+Let C be the codec, x the vector to send, and m the vector that the client has stored for error feedback. If stored
+vectors are rescaled, f is the current learning rate divided by that of the client's last round. Otherwise f = 1.
 
-    none    read C(x)
-    ef14    a = x + f m;   read C(a);   m <- a - C(a)                      (m is the error, a memory of its own)
-    ef21    read g = f m + C(s (x - f m)) / s;   m <- g                    (m is h_i, what was read last)
+    feedback   the server decodes               the client stores
+    none       C(x)                             nothing
+    ef14       C(a), where a = x + f m          m <- a - C(a), the compression error
+    ef21       g = f m + C(s (x - f m)) / s     m <- g, which is also the client's stored update
 
-A vector that a correction stores, such as SCAFFOLD's control, is a state and not a step. With any feedback its change
-is compressed, as under ef21: the server reads m + C(x - m). The compression error is then part of the next change.
+A vector that a drift correction stores, such as SCAFFOLD's control variate, is a state and not a step. With any
+feedback setting, its change is compressed as under ef21: the server decodes m + C(x - m). The compression error is then
+part of the next change.
 
-The first time a client sends under ef21 it sends all of x. s = a_i/w_i is EF21-W's (Richtarik et al., ICLR 2024), 1
-without weights: coding a_i x/w_i under weights w_i is the same as this under the rule's own weights a_i. Under feedback
-an unbiased codec is divided by 1 + omega, which makes it a contraction. Each client's vector is compressed separately,
-with randomness keyed by (seed, vector, round, client), so the result does not depend on lanes, hosts or resuming.
-Codecs are NumPy code and run on the host's CPU, also in a GPU run.
+Under ef21, a client's first message is the uncompressed x. The factor s is 1, except in EF21-W (Richtarik et al., ICLR
+2024). There s = a_i / w_i for the client's weight a_i in the objective and its EF21-W weight w_i, because compressing
+a_i x / w_i under the weights w_i is the same as this under the weights a_i. With feedback, an unbiased codec with the
+variance bound omega is divided by 1 + omega, which makes it a contraction.
+
+Each client's vector is compressed separately, with random numbers that depend only on (seed, vector, round, client).
+The result is therefore the same for any batching, any number of workers, and a resumed run. Codecs are NumPy code and
+run on the CPU, also in a GPU run.
 """
 
 from __future__ import annotations
@@ -33,17 +38,17 @@ from fedsim.core.sums import DELTA
 from fedsim.strategies.rates import Rates, compute_rate_ratio
 
 ERROR = "uplink."
-"""The prefix of the memory that holds a vector's compression error."""
+"""The name prefix of the store that holds each client's compression error for error feedback."""
 WRITTEN = "uplink round"
-"""The memory that holds the last round in which a client sent, if memories are rescaled."""
+"""The name of the store for the round of each client's last message, which rescaling to a new learning rate needs."""
 
 
 @dataclass(frozen=True)
 class UplinkPlan:
-    """The compression settings of a run.
+    """The settings with which clients compress what they send to the server.
 
-    `scales` (N,) holds EF21-W's factor for each client. `rescales` says whether stored vectors are rescaled to the
-    current learning rate.
+    `scales` holds each client's factor for weighted error feedback (EF21-W). `rescales_memories` says whether the
+    vectors stored for error feedback are rescaled to the current learning rate.
     """
 
     codec: Codec
@@ -53,7 +58,7 @@ class UplinkPlan:
 
     @property
     def memories(self) -> tuple[str, ...]:
-        """Return the names of the additional memories that error feedback needs.
+        """The names of the additional vectors that each client must store for error feedback.
 
         >>> from fedsim.compression.sign import Sign
         >>> UplinkPlan(Sign(feedback="ef14"), 0).memories, UplinkPlan(Sign(), 0).memories
@@ -64,9 +69,9 @@ class UplinkPlan:
 
 @dataclass
 class Uplink:
-    """Compresses what one node's clients send in one round.
+    """Compresses the vectors that a group of clients sends to the server in one round, and counts the bytes.
 
-    `payload` is the total number of bytes sent, and `square` is the sum of the decoded updates' squared norms.
+    `sent_bytes` is the total size of the messages, and `squared_norm_sum` adds up the decoded updates' squared norms.
     """
 
     plan: UplinkPlan
@@ -74,14 +79,17 @@ class Uplink:
     rates: Rates
     round: int
     active: npt.NDArray[np.bool_] | None = None
-    """The mask (d,) of the entries that are sent in this round; None sends all. The others are decoded as zero."""
+    """A mask of the parameters that are sent in this round, or None for all. The others are decoded as zero."""
     payload: int = 0
     square: float = 0.0
     notes: dict[str, Rows] = field(default_factory=dict)
-    """A lane's compression errors by the name of their memory, until the node stores them."""
+    """The compression errors of the clients that have just sent, by store name, until the node stores them."""
 
     def send(self, name: str, clients: Ids, rows: Rows, known: Rows | None = None) -> Rows:
-        """Return the clients' vectors (C, d) as the server decodes them. `known` is the server's previous copy."""
+        """Compress one vector per client with error feedback, and return the vectors as the server decodes them.
+
+        `known` is the server's previous copy of these vectors, if it has one. Only the change is then compressed.
+        """
         feedback = self.plan.codec.feedback
         if known is not None and feedback != "ef21":
             if self.plan.codec.whole(self._count_sent_entries(rows)):  # `known + (rows - known)` would be rounded
@@ -89,52 +97,58 @@ class Uplink:
             return known + self._compress_rows(name, clients, rows - known, contract=True)
         memory = self.memories.get(name if feedback == "ef21" else ERROR + name)
         if feedback == "none" or memory is None:
-            read = self._compress_rows(name, clients, rows)
+            decoded = self._compress_rows(name, clients, rows)
         else:
-            places, old = memory.read(clients)
-            old = self._rescale_to_rate(name, clients[places], old)
+            positions, old = memory.read(clients)
+            old = self._rescale_to_rate(name, clients[positions], old)
             if feedback == "ef21":
-                read = self._apply_compressed_change(name, clients, rows, places, old)
+                decoded = self._apply_compressed_change(name, clients, rows, positions, old)
             else:
-                whole = rows.copy()
-                whole[places] += old  # Send the previous error along.
-                read = self._compress_rows(name, clients, whole, contract=True)
-                self.notes[ERROR + name] = whole - read
+                corrected = rows.copy()
+                corrected[positions] += old  # Send the previous error along.
+                decoded = self._compress_rows(name, clients, corrected, contract=True)
+                self.notes[ERROR + name] = corrected - decoded
         if name == DELTA:  # `UpdateDelivery` computes the same statistic before compression.
-            read = read if self.active is None else np.where(self.active, read, np.float32(0.0))
-            self.square += float(np.einsum("ij,ij->i", read, read, dtype=np.float64).sum())
-        return read
+            decoded = decoded if self.active is None else np.where(self.active, decoded, np.float32(0.0))
+            self.square += float(np.einsum("ij,ij->i", decoded, decoded, dtype=np.float64).sum())
+        return decoded
 
     def _count_sent_entries(self, rows: Rows) -> int:
-        """Return the number of entries that are sent of each row."""
+        """Return how many entries of each client's vector are sent.
+
+        Parameters that are paused in this round are not.
+        """
         return rows.shape[1] if self.active is None else int(self.active.sum())
 
     def count_sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
-        """Count scalars that were sent instead of updates, and the updates reconstructed from them."""
-        self.payload += sum(self.plan.codec.nbytes(len(one)) for one in scalars)
+        """Record the bytes of scalars that clients sent instead of updates, and the norms of the rebuilt updates."""
+        self.payload += sum(self.plan.codec.nbytes(len(values)) for values in scalars)
         self.square += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
 
     def count_uncompressed(self, count: int, size: int) -> None:
-        """Count vectors that are sent uncompressed."""
+        """Add `count` uncompressed float32 vectors of length `size` to the number of bytes sent."""
         self.payload += VALUE_BYTES * count * size
 
-    def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, places: Ids, old: Rows) -> Rows:
-        """Return the old vectors plus the compressed change. A client without an old vector sends all of it."""
+    def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, positions: Ids, old: Rows) -> Rows:
+        """Apply EF21: return each client's previous vector plus the compressed change.
+
+        A new client sends everything.
+        """
         width = self._count_sent_entries(rows)
-        self.count_uncompressed(len(clients) - len(places), width)
+        self.count_uncompressed(len(clients) - len(positions), width)
         if self.plan.codec.whole(width):
-            self.payload += self.plan.codec.nbytes(width) * len(places)
+            self.payload += self.plan.codec.nbytes(width) * len(positions)
             return rows
-        known, scales = clients[places], self.plan.scales
-        change = rows[places] - old
+        returning, scales = clients[positions], self.plan.scales
+        change = rows[positions] - old
         if scales is not None:
-            each = np.array(scales, np.float32)[known][:, None]
-            change = self._compress_rows(name, known, change * each, contract=True) / each
+            client_scales = np.array(scales, np.float32)[returning][:, None]
+            change = self._compress_rows(name, returning, change * client_scales, contract=True) / client_scales
         else:
-            change = self._compress_rows(name, known, change, contract=True)
-        read = rows.copy()
-        read[places] = old + change
-        return read
+            change = self._compress_rows(name, returning, change, contract=True)
+        decoded = rows.copy()
+        decoded[positions] = old + change
+        return decoded
 
     def _compress_rows(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
         codec, seed, size = self.plan.codec, self.plan.seed, self._count_sent_entries(rows)
@@ -142,20 +156,20 @@ class Uplink:
         if codec.whole(size):
             return rows if self.active is None else np.where(self.active, rows, np.float32(0.0))
         rows = np.asarray(rows)  # This downloads them from a GPU.
-        read, sent = np.zeros_like(rows), slice(None) if self.active is None else self.active
+        decoded, sent = np.zeros_like(rows), slice(None) if self.active is None else self.active
         for place, client in enumerate(clients.tolist()):
-            chance = rng.stream(seed, f"uplink {name}", self.round, client)
-            read[place, sent] = codec.code(rows[place, sent].copy(), chance)  # A codec may modify its argument.
+            generator = rng.stream(seed, f"uplink {name}", self.round, client)
+            decoded[place, sent] = codec.code(rows[place, sent].copy(), generator)  # A codec may modify its argument.
         if contract and codec.unbiased:
-            read /= np.float32(1.0 + (codec.variance(size) or 0.0))
-        return read
+            decoded /= np.float32(1.0 + (codec.variance(size) or 0.0))
+        return decoded
 
     def _rescale_to_rate(self, name: str, clients: Ids, old: Rows) -> Rows:
         if not self.plan.rescales or name != DELTA or not len(clients):
             return old
         _, written = self.memories[WRITTEN].read(clients)
         now = self.rates(self.round)
-        factors = [compute_rate_ratio(now, self.rates(int(made))) for made in written[:, 0]]
+        factors = [compute_rate_ratio(now, self.rates(int(last_round))) for last_round in written[:, 0]]
         if all(factor == 1.0 for factor in factors):
             return old
         return old * np.array(factors, np.float32)[:, None]

@@ -1,7 +1,7 @@
-"""The process-wide random generators that user code draws from: seeded while it runs, and restored afterwards.
+"""Seed the global random generators while user code runs, and restore them afterward.
 
-These are the generators of `random`, `numpy.random` and PyTorch, including the GPU's. Code that draws entropy from the
-operating system is rejected (`fedsim.plugins.randomness`), because its results would not repeat.
+These are the generators of `random`, `numpy.random` and PyTorch, including the GPU's. `fedsim.plugins.randomness`
+rejects code that takes its seed from the operating system, because its results would not be reproducible.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def seed_generators(*key: int) -> None:
 
     number = int(np.random.SeedSequence(key).generate_state(1)[0])  # 32 bits, the most that np.random.seed takes
     random.seed(number)
-    np.random.seed(number)  # noqa: NPY002 - it is the foreign code's generator, not ours
+    np.random.seed(number)  # noqa: NPY002 - user code draws from the legacy global generator
     if torch.cuda.is_available() or torch.accelerator.is_available():
         torch.manual_seed(number)
     else:

@@ -1,4 +1,4 @@
-"""Check that user code leaves the global state of the process unchanged."""
+"""Check that a user's training code does not change state that other clients in the same process would see."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ from fedsim.plugins.object_state import find_changed_names, fingerprint_state, h
 
 @contextmanager
 def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
-    """Raise an error if the code in this block changes state that other clients depend on.
+    """Raise an error if user code inside this `with` block changes state that is shared between clients.
 
     The check covers:
 
-    - the attributes of `owner`, the global variables of its file, and those of the files that it imports;
+    - the attributes of the user's object `owner`, the global variables of its file, and those of the files it imports;
     - the working directory, NumPy's error handling, and PyTorch's default dtype, default device, gradient mode, thread
       count and determinism setting. These are also restored.
 
     Raises
     ------
-    PluginError : something has changed.
+    PluginError : the code changed such state. The message starts with `where`, the location of the code.
     """
-    before = {name: (get(), put) for name, (get, put) in _process_settings().items()}
-    kept = _hash_state(owner)
+    before = {name: (get(), set_value) for name, (get, set_value) in _get_setting_accessors().items()}
+    initial_hashes = _hash_state(owner)
     changed: list[str] = []
     try:
         yield
     finally:
-        for name, (value, put) in before.items():
-            if _process_settings()[name][0]() != value:
-                put(value)
+        for name, (value, set_value) in before.items():
+            if _get_setting_accessors()[name][0]() != value:
+                set_value(value)
                 changed.append(name)
     # If the code raised, this line is not reached: its exception is reported instead of the changes.
-    changed += find_changed_names(kept, _hash_state(owner))
+    changed += find_changed_names(initial_hashes, _hash_state(owner))
     if changed:
         raise PluginError(
             f"{where}: changed {', '.join(changed)}; other processes would not see this change, so keep persistent "
@@ -46,8 +46,8 @@ def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
         )
 
 
-def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]:
-    """Return a getter and a setter for each process-wide setting that is checked, by name."""
+def _get_setting_accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]:
+    """Return a getter and a setter for each process-wide setting that user code must not change, by description."""
     import torch
 
     return {
@@ -65,7 +65,10 @@ def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], ob
 
 
 def _hash_state(owner: Any) -> dict[str, bytes]:
-    """Hash the attributes of `owner` and the global variables of its files. The keys are the names shown in errors."""
+    """Hash the attributes of a user's object and the global variables of its files, so that changes can be detected.
+
+    The keys are the names that error messages show.
+    """
     class_attributes = {name: value for name, value in vars(type(owner)).items() if not name.startswith("__")}
     hashes = fingerprint_state(class_attributes | getattr(owner, "__dict__", {}))
     return {f"self.{name}": digest for name, digest in hashes.items()} | hash_module_variables(owner)

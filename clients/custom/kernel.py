@@ -1,4 +1,4 @@
-"""The kernel for custom local work. It trains one client at a time and passes each client its stored state."""
+"""Run a user's own local training code for one client at a time, and pass each client its stored state."""
 
 from __future__ import annotations
 
@@ -18,16 +18,23 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 
 Shared = Mapping[str, npt.NDArray[Any]]
-"""Named vectors (d,) that the server broadcasts together with the model."""
+"""Named vectors, each as long as the model, that the server sends to all clients together with the model."""
 LOSSES = ("loss", "train_loss", "train-loss")
-"""Names of the metric that counts as the client's training loss."""
+"""If custom training code reports a metric with one of these names, it is recorded as the client's training loss."""
 
 
 @dataclass(frozen=True)
 class CustomResult:
-    """The result of one client's custom work: its update (d,), buffers (b,), step and example counts, and new state.
+    """The result of training one client with custom training code.
 
-    If the client sent scalars instead of the update, `scalars` holds them as the server decoded them.
+    Attributes
+    ----------
+    delta : the client's update, as a flat vector.
+    buffers : the model's buffers after training, as a flat vector.
+    steps, examples : the numbers of local steps taken and of examples processed.
+    metrics : the metrics that the code reported, by name.
+    state : the serialized state to store for the client's next round.
+    scalars : the numbers that the client sent instead of its update, as the server decoded them.
     """
 
     delta: npt.NDArray[np.float32]
@@ -41,17 +48,17 @@ class CustomResult:
 
 @dataclass(frozen=True)
 class CustomWorkInputs:
-    """The extra inputs of custom work: each client's stored state, and the named vectors that the server broadcasts."""
+    """The extra inputs of custom training code: each client's stored state, and named vectors from the server."""
 
     states: Mapping[int, bytes]
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)
 
 
 class CustomWork(Protocol):
-    """Custom local work that has been loaded on a host and is ready to train clients."""
+    """Custom training code that has been loaded in a worker process and is ready to train clients."""
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
-        """Train one client from a model (d + b,). The result depends only on the arguments and the run's seed.
+        """Train one client from the flat model `start`. The result depends only on the arguments and the run's seed.
 
         Raises
         ------
@@ -61,24 +68,24 @@ class CustomWork(Protocol):
 
 @runtime_checkable
 class PersonalizingWork(Protocol):
-    """Custom work that may keep a part of each client's model in the client's state."""
+    """Custom training code that can build a personalized model from the global model and a client's stored state."""
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
-        """Return the client's own model (d + b,), given the global one and the client's state after `round`."""
+        """Return a client's personalized model as a flat vector, given the global model and its state after `round`."""
 
 
 class CustomWorkFactory(Protocol):
-    """A picklable description of custom work, which each host loads with `open`."""
+    """A picklable description of custom training code. Each worker process calls `open` to load the code."""
 
     def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> CustomWork:
-        """Load the work. Raise ScenarioError if it cannot be loaded."""
+        """Load the custom training code for this model and dataset. Raise ScenarioError if it cannot be loaded."""
 
     def describe(self) -> str:
-        """Describe the work in a few words, for the log."""
+        """Return a few words that name the custom training code in the log."""
 
 
 class CustomKernel:
-    """The kernel that trains clients one at a time with custom training code (`client.work` or `client.app`)."""
+    """Trains clients one at a time with the user's own training code (`client.work`) or Flower app (`client.app`)."""
 
     name = "custom"
 
@@ -86,13 +93,13 @@ class CustomKernel:
         self._work = work
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return each client's personalized model (C, d + b), if the custom code defines `personalize`."""
+        """Return each client's personalized model, or `models` if the user's code has no `personalize` method."""
         if not isinstance(self._work, PersonalizingWork):
             return models
         models = np.array(models)
-        for place, client in enumerate(clients.tolist()):
+        for row, client in enumerate(clients.tolist()):
             if state := states.get(client):
-                models[place] = self._work.personalize(client, round, models[place], state)
+                models[row] = self._work.personalize(client, round, models[row], state)
         return models
 
     def train(
@@ -104,26 +111,29 @@ class CustomKernel:
         given: Given = PLAIN,
         carried: CustomWorkInputs | None = None,
     ) -> LaneResult:
-        """Train the clients one after the other."""
+        """Call the user's training code for each client in turn, and return the clients' updates and new states."""
         assert given.shift is None, "custom work computes its own gradients"
         assert not given.pull, "custom work computes its own gradients"
-        begins, done = carried or CustomWorkInputs({}), []
-        for place, client in enumerate(clients.tolist()):
+        inputs, results = carried or CustomWorkInputs({}), []
+        for row, client in enumerate(clients.tolist()):
             # Each client gets a copy, so that it cannot see another client's changes.
-            start = np.array(params if params.ndim == 1 else params[place], np.float32)
+            start = np.array(params if params.ndim == 1 else params[row], np.float32)
             start.setflags(write=False)
-            done.append(self._work.train(client, round, start, begins.states.get(client) or None, begins.shared))
-        losses = [next((one.metrics[name] for name in LOSSES if name in one.metrics), float("nan")) for one in done]
+            results.append(self._work.train(client, round, start, inputs.states.get(client) or None, inputs.shared))
+        losses = [
+            next((result.metrics[name] for name in LOSSES if name in result.metrics), float("nan"))
+            for result in results
+        ]
         return LaneResult(
             clients=clients,
-            deltas=np.stack([one.delta for one in done]),
+            deltas=np.stack([result.delta for result in results]),
             losses=np.array(losses, np.float64),
-            steps=np.array([one.steps for one in done], np.int64),
-            examples=np.array([one.examples for one in done], np.int64),
-            buffers=np.stack([one.buffers for one in done]) if done[0].buffers.size else None,
-            states=tuple(one.state for one in done),
-            metrics=tuple(one.metrics for one in done),
-            scalars=tuple(one.scalars for one in done if one.scalars is not None) or None,
+            steps=np.array([result.steps for result in results], np.int64),
+            examples=np.array([result.examples for result in results], np.int64),
+            buffers=np.stack([result.buffers for result in results]) if results[0].buffers.size else None,
+            states=tuple(result.state for result in results),
+            metrics=tuple(result.metrics for result in results),
+            scalars=tuple(result.scalars for result in results if result.scalars is not None) or None,
         )
 
 
@@ -137,14 +147,14 @@ def convert_metrics(metrics: object, where: str) -> dict[str, float]:
     """
     if not isinstance(metrics, Mapping):
         raise PluginError(f"{where}: metrics should be a dict of numbers, got a {type(metrics).__name__}")
-    found = {}
+    converted = {}
     for name, value in metrics.items():
         try:
             number = float(value)
         except (TypeError, ValueError):
             number = None
         if number is None or not isinstance(name, str) or not isfinite(number):
-            wrong = PluginNonFiniteError if number is not None and not isfinite(number) else PluginError
-            raise wrong(f"{where}: metric {name!r} should be a finite number, got {str(value)[:60]}")
-        found[name] = number
-    return found
+            error_type = PluginNonFiniteError if number is not None and not isfinite(number) else PluginError
+            raise error_type(f"{where}: metric {name!r} should be a finite number, got {str(value)[:60]}")
+        converted[name] = number
+    return converted

@@ -1,8 +1,8 @@
-"""The state that custom work keeps for each client between rounds, stored as bytes on the client's node.
+"""Serialize and store the per-client state that custom training code keeps between rounds.
 
-As in `Memory`, the writes of a round stay pending until a later round opens, so a repeated message for the same round
-reads the same state. Values are serialized without pickle. A checkpoint therefore holds data and no code, and user
-code always gets a copy of the stored value.
+The writes of a round stay pending until a later round begins, so a repeated message for the same round reads the same
+state. Values are serialized without pickle. A checkpoint therefore holds data and no code, and user code always gets a
+copy of the stored value.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class UnserializableStateError(TypeError):
 
 
 def encode(value: Any) -> bytes:
-    """Serialize a value: a JSON outline of its structure, followed by the bytes of its arrays and tensors.
+    """Serialize a client's state without pickle: a JSON outline of its structure, followed by the bytes of its arrays.
 
     >>> decode(encode({"steps": 3, "seen": [1, 2.5, None], "c": np.array([1.0, 2.0])}))
     {'steps': 3, 'seen': [1, 2.5, None], 'c': array([1., 2.])}
@@ -44,7 +44,7 @@ def encode(value: Any) -> bytes:
 
 
 def decode(data: bytes, device: str = "cpu") -> Any:
-    """Return a new copy of an encoded value. Tensors that were on a GPU are put on `device`; others stay on the CPU."""
+    """Rebuild a client's state from its serialized bytes. Tensors that were on a GPU are put on `device`."""
     length = int.from_bytes(data[:HEAD], "little")
     return _rebuild_from_outline(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
 
@@ -54,10 +54,10 @@ def _build_outline(value: Any, where: str, parts: list[bytes]) -> Any:
     if type(value) in (bool, int, float, str, type(None)):
         return ["plain", value]
     if isinstance(value, Mapping):
-        odd = next((key for key in value if not isinstance(key, str | int)), None)
-        if odd is not None:
+        invalid_key = next((key for key in value if not isinstance(key, str | int)), None)
+        if invalid_key is not None:
             raise UnserializableStateError(
-                f"{where} has a key of type {type(odd).__name__}; keys must be strings or integers"
+                f"{where} has a key of type {type(invalid_key).__name__}; keys must be strings or integers"
             )
         return ["dict", [[key, _build_outline(inner, f"{where}[{key!r}]", parts)] for key, inner in value.items()]]
     if isinstance(value, list | tuple):
@@ -81,9 +81,9 @@ def _build_outline(value: Any, where: str, parts: list[bytes]) -> Any:
 
 
 def _append_bytes(data: bytes, parts: list[bytes]) -> list[int]:
-    first = sum(map(len, parts))  # The offset at which these bytes will start.
+    offset = sum(map(len, parts))  # The offset at which these bytes will start.
     parts.append(data)
-    return [first, len(data)]
+    return [offset, len(data)]
 
 
 def _rebuild_from_outline(outline: Any, data: memoryview, device: str) -> Any:
@@ -96,80 +96,86 @@ def _rebuild_from_outline(outline: Any, data: memoryview, device: str) -> Any:
     if kind == "bytes":
         return bytes(data[rest[0] : sum(rest)])
     if kind in ("array", "number"):
-        dtype, shape, first, count = rest
-        found = np.frombuffer(data[first : first + count], np.dtype(dtype)).reshape(shape).copy()
-        return found if kind == "array" else found[()]
+        dtype, shape, offset, count = rest
+        array = np.frombuffer(data[offset : offset + count], np.dtype(dtype)).reshape(shape).copy()
+        return array if kind == "array" else array[()]
     if kind == "gpu tensor":
         return _rebuild_from_outline(["tensor", *rest], data, device).to(device)
     if kind == "tensor":
         import torch
 
-        dtype, shape, first, count = rest
+        dtype, shape, offset, count = rest
         if not count:  # torch.frombuffer rejects an empty buffer.
             return torch.zeros(shape, dtype=getattr(torch, dtype))
         # Copy the bytes, because the client may write to the tensor.
-        return torch.frombuffer(bytearray(data[first : first + count]), dtype=getattr(torch, dtype)).reshape(shape)
+        return torch.frombuffer(bytearray(data[offset : offset + count]), dtype=getattr(torch, dtype)).reshape(shape)
     return rest[0]
 
 
 class ClientStateStore:
-    """The states of one node's clients. Clients without a state use no space."""
+    """Holds the serialized state that custom training code keeps for each client.
+
+    A client without state uses no space.
+    """
 
     def __init__(self) -> None:
-        self._held: dict[int, bytes] = {}
+        self._committed: dict[int, bytes] = {}
         self._pending: dict[int, bytes] = {}
         self._round = 0
 
     def open(self, round: int) -> Mapping[int, bytes]:
-        """Start `round` and return the committed states.
+        """Start a round, and return each client's state as it was before that round.
 
         Pending writes of an earlier round are committed. Those of an earlier attempt at this round are discarded.
         """
         if round != self._round:
-            self._held |= self._pending
+            self._committed |= self._pending
             self._round = round
         self._pending = {}
-        return self._held
+        return self._committed
 
     def write(self, clients: Ids, states: tuple[bytes | None, ...]) -> None:
-        """Record the clients' new states as pending. None clears a client's state."""
-        left = zip(clients.tolist(), states, strict=True)
-        self._pending |= {client: state or b"" for client, state in left if state or client in self._held}
+        """Record the clients' new states, which take effect when the next round begins.
+
+        None clears a client's state.
+        """
+        new_states = zip(clients.tolist(), states, strict=True)
+        self._pending |= {client: state or b"" for client, state in new_states if state or client in self._committed}
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Set the states to those at the end of `round`: commit its writes, or discard those of a later round."""
+        """Bring the clients' states to the end of `round`: commit that round's writes, or discard a later round's."""
         if self._round <= round:
-            self._held |= self._pending
+            self._committed |= self._pending
         self._round, self._pending = round, {}
 
     def read_settled(self, round: int) -> Mapping[int, bytes]:
         """Commit or discard the pending writes, and return the clients' states at the end of `round`."""
         self.commit_or_roll_back(round)
-        return self._held
+        return self._committed
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write the committed states to a file whose name is the given path prefix plus `.states.npz`."""
+        """Write the clients' committed states to the checkpoint file `<folder>/<stem>.states.npz`."""
         assert not self._pending, "`commit_or_roll_back` must be called before `save`"
-        save_arrays(folder / f"{stem}.states.npz", dict(_pack_states(self._held, "")))
+        save_arrays(folder / f"{stem}.states.npz", dict(_pack_states(self._committed, "")))
 
     def load(self, folder: Path, stem: str, round: int) -> None:
-        """Replace all states with those that `save` wrote after `round`."""
+        """Replace all clients' states with those in the checkpoint file that `save` wrote after `round`."""
         with np.load(folder / f"{stem}.states.npz", allow_pickle=False) as arrays:
-            self._held, self._pending, self._round = _unpack_states(arrays, ""), {}, round
+            self._committed, self._pending, self._round = _unpack_states(arrays, ""), {}, round
 
     def clear(self) -> None:
         """Remove the states of all clients."""
-        self._held, self._pending, self._round = {}, {}, 0
+        self._committed, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> Arrays:
-        """Return the committed states and, separately, the pending writes as arrays for `load_snapshot`."""
+        """Return the clients' committed states and pending writes as NumPy arrays for `load_snapshot`."""
         head = {"round": np.array([self._round], np.int64)}
-        return head | dict(_pack_states(self._held, "")) | dict(_pack_states(self._pending, "pending_"))
+        return head | dict(_pack_states(self._committed, "")) | dict(_pack_states(self._pending, "pending_"))
 
     def load_snapshot(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Replace all states with those of a `snapshot`."""
+        """Replace all clients' states, including pending writes, with the arrays that `snapshot` returned."""
         self._round = int(snapshot["round"][0])
-        self._held, self._pending = _unpack_states(snapshot, ""), _unpack_states(snapshot, "pending_")
+        self._committed, self._pending = _unpack_states(snapshot, ""), _unpack_states(snapshot, "pending_")
 
 
 def _pack_states(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
@@ -181,6 +187,6 @@ def _pack_states(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str
 
 def _unpack_states(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
     ids, ends, data = (arrays[f"{prefix}{name}"] for name in ("ids", "ends", "bytes"))
-    whole = data.tobytes()
-    cuts = [0, *ends.tolist()]
-    return {client: whole[cuts[k] : cuts[k + 1]] for k, client in enumerate(ids.tolist())}
+    joined = data.tobytes()
+    offsets = [0, *ends.tolist()]
+    return {client: joined[offsets[k] : offsets[k + 1]] for k, client in enumerate(ids.tolist())}

@@ -1,4 +1,4 @@
-"""Run a user's class as the local work: `train(module, batches, start, round, rng, state) -> Work`."""
+"""Train clients with a user's class that defines `train(module, batches, start, round, rng, state)`."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ from fedsim.plugins.randomness import borrowed_generators, rejecting_unseeded_ge
 from fedsim.plugins.reference import locate_definition
 
 PURPOSE = 3
-"""Part of the random key, so that these draws differ from those of a Flower app's nodes and server."""
+"""A constant in the seed of custom training code, so that its random numbers differ from those of a Flower app."""
 
 
 @dataclass(frozen=True)
 class ClassWork:
-    """A picklable description of a user's class with a `train` method, from which each host creates an instance.
+    """A picklable description of a user's local training class, from which each worker process creates an instance.
 
     Attributes
     ----------
     config : the value of `client.work`.
     folder : the folder against which relative paths are resolved.
-    codec : compresses the scalars, if clients send scalars instead of updates.
-    recorded : the scalars of an earlier run by (round, client). If given, updates are rebuilt from them without
+    codec : compresses the scalars, if clients send a few scalars instead of their updates.
+    recorded_scalars : the scalars of an earlier run by (round, client). If given, updates are rebuilt from them without
         training.
     """
 
@@ -57,19 +57,19 @@ class ClassWork:
     recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
 
     def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> _LoadedWork:
-        """Return the work, ready to train."""
+        """Create an instance of the user's training class, and wrap it so that it can train this model on this data."""
         if self.config.restores and model.layout.buffers.size:
             text = "sends scalars instead of a model, so it cannot send this model's buffers"
-            raise ScenarioError(f"client.work: {text}; write model.buffers: frozen")
+            raise ScenarioError(f"client.work: {text}; set model.buffers: frozen")
         return _LoadedWork(self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded)
 
     def describe(self) -> str:
-        """Describe the work in a few words, for the log."""
+        """Return a few words that name the user's training class in the log."""
         return f"client.work is {self.config.name}"
 
 
 class ClientBatches:
-    """A client's batches (x, y) for one round. Every iteration yields the same batches.
+    """An iterable over one client's training batches (x, y) in one round. Every iteration yields the same batches.
 
     Attributes
     ----------
@@ -86,15 +86,15 @@ class ClientBatches:
         self.num_examples = int(source.counts[client])
         self._source, self._ids = source, ids
         self._augment = RoundAugmenter(work.augment, seed, round) if work.augment else None
-        self._drawn = draw(work, seed, round, ids, source.counts[ids])
+        self._batches = draw(work, seed, round, ids, source.counts[ids])
 
     @property
     def examples(self) -> int:
-        """The total number of examples in all batches."""
-        return int(self._drawn.examples[0])
+        """The total number of examples in the client's batches of this round, including repeats."""
+        return int(self._batches.examples[0])
 
     def loss_at(self, params: Parameters, x: Tensor, y: Tensor) -> float:
-        """Return the run's mean loss on the batch (x, y) for the model with the parameters `params` (d,)."""
+        """Return the mean loss on the batch (x, y) of the model with the flat parameter vector `params`."""
         with torch.no_grad():
             self._model.write_parameters(params)
             output = self._model.module(x)
@@ -105,14 +105,14 @@ class ClientBatches:
             return float(self._model.loss.mean(output, y))
 
     def __len__(self) -> int:
-        return int(self._drawn.steps[0])
+        return int(self._batches.steps[0])
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
-        return feed.iterate_client_batches(self._source, self._ids, self._drawn, 0, self._augment)
+        return feed.iterate_client_batches(self._source, self._ids, self._batches, 0, self._augment)
 
 
 class _QuadraticSource:
-    """Presents a quadratic objective as examples: x is the client's center (1, d), and y is its curvature (1,)."""
+    """Presents a quadratic problem as training examples: x is a client's optimum (its center), and y its curvature."""
 
     def __init__(self, data: QuadraticData, device: torch.device) -> None:
         self._data, self._device = data, device
@@ -129,11 +129,11 @@ class _QuadraticSource:
 
 
 class _LoadedWork:
-    """An instance of the user's training class, loaded on a host and ready to train clients."""
+    """Wraps an instance of the user's training class: calls it for each client, and validates what it returns."""
 
     def __init__(
         self,
-        made: Any,
+        user_object: Any,
         model: VectorizedModule,
         data: ClientData,
         work: LocalWork,
@@ -142,14 +142,14 @@ class _LoadedWork:
         recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None,
     ) -> None:
         self._codec, self._recorded = codec, recorded
-        self._made, self._model, self._work, self._seed = made, model, work, seed
+        self._user_object, self._model, self._work, self._seed = user_object, model, work, seed
         self._source: Source
         if isinstance(data, QuadraticData):
             self._source = _QuadraticSource(data, model.device)
         else:
             self._source = create_source(data, model.device)
-        self._where = locate_definition(made.train)
-        self._optional = find_optional_arguments(made.train)
+        self._location = locate_definition(user_object.train)
+        self._optional_arguments = find_optional_arguments(user_object.train)
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
         """Call the user's `train` for one client, and return its validated update, metrics and new state."""
@@ -157,34 +157,38 @@ class _LoadedWork:
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.read_buffers()
         if self._recorded is not None:
-            return self._replay(client, round, batches, params)
-        held = None if state is None else decode(state, str(self._model.device))
-        beside: dict[str, object] = {CLIENT: client} if CLIENT in self._optional else {}
-        if SHARED in self._optional:
-            beside[SHARED] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
+            return self._replay_recorded_scalars(client, round, batches, params)
+        client_state = None if state is None else decode(state, str(self._model.device))
+        optional: dict[str, object] = {CLIENT: client} if CLIENT in self._optional_arguments else {}
+        if SHARED in self._optional_arguments:
+            optional[SHARED] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
         with self._guard_user_code(client, round):
-            own = self._make_generator(client, round)
+            generator = self._make_generator(client, round)
             # Pass a copy of `params`, which the user's code may modify.
-            found = self._made.train(self._model.module, batches, params.copy(), round, own, held, **beside)
-        done = self._convert_result(found, batches, params, buffers)
-        if found.scalars is None:
-            return done
-        read = self._decode_scalars(found.scalars, client, round)
-        return replace(done, delta=self._rebuild_delta(read, client, round, batches, params), scalars=read)
+            returned = self._user_object.train(
+                self._model.module, batches, params.copy(), round, generator, client_state, **optional
+            )
+        result = self._convert_result(returned, batches, params, buffers)
+        if returned.scalars is None:
+            return result
+        decoded = self._decode_scalars(returned.scalars, client, round)
+        return replace(result, delta=self._rebuild_delta(decoded, client, round, batches, params), scalars=decoded)
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
         """Return the model that the user's `personalize` builds from the global model and a client's state."""
-        method = getattr(self._made, "personalize", None)
+        method = getattr(self._user_object, "personalize", None)
         if not callable(method):
             return model
         self._model.load(model)
         with self._guard_user_code(client, round):
-            found = method(self._model.module, decode(state, str(self._model.device)))
-        if found is not None and found is not self._model.module:
-            if not isinstance(found, nn.Module):
-                text = f"personalize must return a module or None, but returned a {type(found).__name__}"
+            returned = method(self._model.module, decode(state, str(self._model.device)))
+        if returned is not None and returned is not self._model.module:
+            if not isinstance(returned, nn.Module):
+                text = f"personalize must return a module or None, but returned a {type(returned).__name__}"
                 raise PluginError(f"{locate_definition(method)}: {text}")
-            self._convert_to_delta(found, model[: self._model.layout.size])  # This loads the returned module's tensors.
+            self._convert_to_delta(
+                returned, model[: self._model.layout.size]
+            )  # This loads the returned module's tensors.
         return np.concatenate([self._model.read_parameters(self._model.module), self._model.read_buffers()])
 
     def _make_generator(self, client: int, round: int) -> np.random.Generator:
@@ -192,14 +196,14 @@ class _LoadedWork:
 
     @contextmanager
     def _guard_user_code(self, client: int, round: int) -> Iterator[None]:
-        """Seed the user's code, check that it leaves the process unchanged, and report errors by file and line."""
+        """Run user code with seeded random generators, reject changes to global state, and report errors by line."""
         try:
             with (
                 gpu.hiding_gpus_on_cpu(self._model.device),
                 borrowed_generators(),  # A lazy Dataset must not use the generators in another thread meanwhile.
                 seeded_generators(self._seed, PURPOSE, round, client),
                 rejecting_unseeded_generators(),
-                forbid_shared_state_changes(self._made, self._where),
+                forbid_shared_state_changes(self._user_object, self._location),
             ):
                 yield
         except (PluginError, ExampleError):
@@ -208,131 +212,142 @@ class _LoadedWork:
             raise PluginError(format_error(end)) from end
         except Exception as error:
             raise PluginError(
-                format_error(error) + self._batch_norm_hint(client, error), wrap_user_error("", error).details
+                format_error(error) + self._build_batch_norm_hint(client, error), wrap_user_error("", error).details
             ) from error
 
-    def _batch_norm_hint(self, client: int, error: Exception) -> str:
+    def _build_batch_norm_hint(self, client: int, error: Exception) -> str:
         """Return a hint to append if the error comes from batch normalization on a last batch of one example."""
         work, count = self._work, int(self._source.counts[client])
-        helps = work.epochs is not None and not work.drop_last and count > 1 and count % work.batch_size == 1
-        return f"; {LAST_OF_ONE}" if helps and "Expected more than 1 value per channel" in str(error) else ""
+        has_batch_of_one = work.epochs is not None and not work.drop_last and count > 1 and count % work.batch_size == 1
+        return f"; {LAST_OF_ONE}" if has_batch_of_one and "Expected more than 1 value per channel" in str(error) else ""
 
-    def _decode_scalars(self, given: Any, client: int, round: int) -> npt.NDArray[np.float32]:
-        """Validate the scalars that a client returned, and return them as the server decodes them."""
-        values = _convert_to_array(given)
-        if values is None or values.ndim != 1 or not callable(getattr(self._made, "restore", None)):
+    def _decode_scalars(self, returned: Any, client: int, round: int) -> npt.NDArray[np.float32]:
+        """Validate the scalars that a client sends instead of an update, and apply the uplink compression to them."""
+        values = _convert_to_array(returned)
+        if values is None or values.ndim != 1 or not callable(getattr(self._user_object, "restore", None)):
             raise PluginError(
-                f"{self._where}: to send Work(scalars=...), the scalars must be an array of shape (n,), and the class "
+                f"{self._location}: to send Work(scalars=...), the scalars must be a 1-D array, and the class "
                 "must define a `restore` method that rebuilds the update from them"
             )
         sent = values.astype(np.float32)
         if not np.isfinite(sent).all():
-            raise PluginNonFiniteError(f"{self._where}: returned scalars that are not finite: {sent.tolist()[:8]}")
+            raise PluginNonFiniteError(f"{self._location}: returned scalars that are not finite: {sent.tolist()[:8]}")
         if self._codec is None or not len(sent):
             return sent
-        read: npt.NDArray[np.float32] = self._codec.code(sent, rng.stream(self._seed, "uplink scalars", round, client))
-        return read
+        decoded: npt.NDArray[np.float32] = self._codec.code(
+            sent, rng.stream(self._seed, "uplink scalars", round, client)
+        )
+        return decoded
 
     def _rebuild_delta(
         self, scalars: npt.NDArray[np.float32], client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> npt.NDArray[np.float32]:
-        """Rebuild the update (d,) from the scalars that the client sent."""
+        """Call the user's `restore` method to rebuild a client's full update from the few scalars that it sent."""
         with self._guard_user_code(client, round):
             # A new generator with the same key draws the same directions, so they need not be sent.
-            delta = self._made.restore(scalars, params, batches.lr, self._make_generator(client, round))
-        return self._model.require_finite(self._convert_to_delta(delta, params), self._where)
+            delta = self._user_object.restore(scalars, params, batches.lr, self._make_generator(client, round))
+        return self._model.require_finite(self._convert_to_delta(delta, params), self._location)
 
-    def _replay(self, client: int, round: int, batches: ClientBatches, params: Parameters) -> CustomResult:
-        """Return a client's result from the scalars of a recorded run, without training."""
+    def _replay_recorded_scalars(
+        self, client: int, round: int, batches: ClientBatches, params: Parameters
+    ) -> CustomResult:
+        """Rebuild a client's update from the scalars that it sent in an earlier, recorded run, without training."""
         assert self._recorded is not None, "called only when a run is replayed"
-        read = self._recorded.get((round, client))
-        if read is None:
+        decoded = self._recorded.get((round, client))
+        if decoded is None:
             raise PluginError(
                 f"the recorded run has no scalars from client {client} in round {round}, so its update cannot be "
                 "replayed"
             )
-        delta = self._rebuild_delta(read, client, round, batches, params)
-        return CustomResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=read)
+        delta = self._rebuild_delta(decoded, client, round, batches, params)
+        return CustomResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=decoded)
 
     def _convert_result(
-        self, found: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
+        self, returned: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
     ) -> CustomResult:
-        """Validate and convert what `train` returned. `buffers` (b,) are the buffers from before training."""
-        if not isinstance(found, Work):
+        """Validate the return value of the user's `train` method, and convert it to a `CustomResult`.
+
+        `params` and `buffers` hold the model from before training.
+        """
+        if not isinstance(returned, Work):
             raise PluginError(
-                f"{self._where}: must return fedsim.Work(delta or module, metrics, state), but returned a "
-                f"{type(found).__name__}"
+                f"{self._location}: must return fedsim.Work(delta or module, metrics, state), but returned a "
+                f"{type(returned).__name__}"
             )
         try:
-            state = None if found.state is None else encode(found.state)
+            state = None if returned.state is None else encode(returned.state)
         except UnserializableStateError as error:
-            raise PluginError(f"{self._where}: {error}") from error
+            raise PluginError(f"{self._location}: {error}") from error
         delta = (
             # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
             params
-            if found.scalars is not None
-            else self._model.require_finite(self._convert_to_delta(found.delta, params), self._where)
+            if returned.scalars is not None
+            else self._model.require_finite(self._convert_to_delta(returned.delta, params), self._location)
         )
         return CustomResult(
             delta,
-            self._read_buffers(found.delta, delta, batches, params, buffers) if len(buffers) else buffers,
+            self._read_buffers(returned.delta, delta, batches, params, buffers) if len(buffers) else buffers,
             len(batches),
             batches.examples,
-            convert_metrics(found.metrics, self._where),
+            convert_metrics(returned.metrics, self._location),
             state,
         )
 
-    def _convert_to_delta(self, given: Any, params: Parameters) -> npt.NDArray[np.float32]:
-        """Convert a returned module, dict of tensors or flat array to a float32 update (d,)."""
+    def _convert_to_delta(self, returned: Any, params: Parameters) -> npt.NDArray[np.float32]:
+        """Convert what user code returned (a module, a dict of tensors or a flat array) to a flat float32 update."""
         layout = self._model.layout
-        if given is self._model.module:
-            return self._model.read_parameters(given) - params
-        if isinstance(given, nn.Module):
-            named = {name: value.detach().cpu().numpy() for name, value in given.state_dict().items()}
-            return self._model.load_state_dict(named, self._where, "the returned module's") - params
-        if isinstance(given, Mapping):
-            return self._flatten(given, layout.names, layout.shapes)
-        values = _convert_to_array(given)
+        if returned is self._model.module:
+            return self._model.read_parameters(returned) - params
+        if isinstance(returned, nn.Module):
+            named = {name: value.detach().cpu().numpy() for name, value in returned.state_dict().items()}
+            return self._model.load_state_dict(named, self._location, "the returned module's") - params
+        if isinstance(returned, Mapping):
+            return self._flatten_named_tensors(returned, layout.names, layout.shapes)
+        values = _convert_to_array(returned)
         if values is None or values.shape != (layout.size,):
-            got = f"a {type(given).__name__}" if values is None else f"shape {values.shape}"
-            raise PluginError(f"{self._where}: expected a delta of shape ({layout.size},), got {got}")
+            got = f"a {type(returned).__name__}" if values is None else f"shape {values.shape}"
+            raise PluginError(f"{self._location}: expected a delta of shape ({layout.size},), got {got}")
         return values.astype(np.float32)
 
     def _read_buffers(
         self,
-        given: Any,
+        returned: Any,
         delta: npt.NDArray[np.float32],
         batches: ClientBatches,
         params: Parameters,
         before: npt.NDArray[np.float32],
     ) -> npt.NDArray[np.float32]:
-        """Return the buffers (b,) after training: those of the module, unless the update names them.
+        """Return the model's buffers after custom training: from the returned update if it has them, else the module's.
 
         Raises
         ------
         PluginError : the user's code trained a different module and did not return the buffers that training changes.
         """
-        now, kept = self._model.read_buffers(), self._model.layout.buffers
-        if isinstance(given, nn.Module):
-            return now
-        named = [name for name in kept.names if isinstance(given, Mapping) and name in given]
-        idle = np.array_equal(now, before) and np.array_equal(self._model.read_parameters(self._model.module), params)
-        if idle and delta.any() and len(batches) and len(named) < len(kept.names):
+        current, buffer_layout = self._model.read_buffers(), self._model.layout.buffers
+        if isinstance(returned, nn.Module):
+            return current
+        named = [name for name in buffer_layout.names if isinstance(returned, Mapping) and name in returned]
+        is_untouched = np.array_equal(current, before) and np.array_equal(
+            self._model.read_parameters(self._model.module), params
+        )
+        if is_untouched and delta.any() and len(batches) and len(named) < len(buffer_layout.names):
             x, _ = next(iter(batches))
-            if lost := [name for name in self._model.find_changing_buffers(x) if name not in named]:
+            if missing := [name for name in self._model.find_changing_buffers(x) if name not in named]:
                 raise PluginError(
-                    f"{self._where}: trained a different module than it was given, and returned a delta without "
-                    f"{lost[0]}, a buffer that changes in training; return the trained module, Work(net), or the "
+                    f"{self._location}: trained a different module than it was given, and returned a delta without "
+                    f"{missing[0]}, a buffer that changes in training; return the trained module, Work(net), or the "
                     "differences of its whole state_dict, or set model.buffers: frozen to keep the buffers fixed"
                 )
-        starts = np.cumsum((0, *kept.sizes))
-        for place, name in enumerate(kept.names):
+        starts = np.cumsum((0, *buffer_layout.sizes))
+        for index, name in enumerate(buffer_layout.names):
             if name in named:
-                part = slice(starts[place], starts[place + 1])
-                now[part] = before[part] + self._flatten(given, (name,), (kept.shapes[place],))
-        return now
+                part = slice(starts[index], starts[index + 1])
+                current[part] = before[part] + self._flatten_named_tensors(
+                    returned, (name,), (buffer_layout.shapes[index],)
+                )
+        return current
 
-    def _flatten(
+    def _flatten_named_tensors(
         self, named: Mapping[str, Any], names: Sequence[str], shapes: Sequence[tuple[int, ...]]
     ) -> npt.NDArray[np.float32]:
         """Concatenate the named tensors of an update into one vector, checking their shapes."""
@@ -341,7 +356,7 @@ class _LoadedWork:
             values = _convert_to_array(named.get(name))
             if values is None or values.shape != shape:
                 got = "is missing" if values is None else f"has shape {values.shape}"
-                raise PluginError(f"{self._where}: the delta's {name} {got}, expected {shape}")
+                raise PluginError(f"{self._location}: the delta's {name} {got}, expected {shape}")
             parts.append(values.astype(np.float32).reshape(-1))
         return np.concatenate(parts)
 

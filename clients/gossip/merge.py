@@ -26,9 +26,9 @@ Models = npt.NDArray[np.float32]
 Matrix = npt.NDArray[np.float64]
 
 VANISHED = 1e-12
-"""An average with less than this fraction of the target variance cannot be rescaled; for example, that of A and -A."""
+"""An averaged tensor is not rescaled if it has less than this fraction of the target variance, as for w and -w."""
 SAME = 1e-12
-"""Variances within this relative tolerance count as equal, so that merging identical models changes no bit."""
+"""Variances within this relative tolerance count as equal, so that averaging identical models changes nothing."""
 NOISE = 1e-28
 """A variance below this fraction of the squared mean is rounding error and counts as zero."""
 _GROUP_ENTRIES = 1 << 17
@@ -37,7 +37,10 @@ _GROUP_ENTRIES = 1 << 17
 
 @dataclass(frozen=True)
 class TensorSlices:
-    """The names and positions of the tensors whose variance a merge restores. Buffers are never included."""
+    """The names of some parameter tensors and their positions in the flat model vector.
+
+    Gossip averaging tracks or restores the variance of these tensors. Buffers are never included.
+    """
 
     names: tuple[str, ...]
     slices: tuple[slice, ...]
@@ -45,7 +48,7 @@ class TensorSlices:
 
     @staticmethod
     def from_layout(layout: Layout, which: str) -> TensorSlices:
-        """Select the tensors of a layout: `weights` (those with at least two dimensions) or `all`."""
+        """Select parameter tensors of a model: "all" of them, or the "weights", which have at least two dimensions."""
         starts = layout.offsets
         chosen = [k for k, shape in enumerate(layout.shapes) if which == "all" or len(shape) >= 2]
         return TensorSlices(
@@ -54,38 +57,46 @@ class TensorSlices:
 
     @property
     def models_per_block(self) -> int:
-        """The number of models that are processed at a time."""
+        """The number of models to process at a time so that their float64 copies fit in the CPU cache."""
         return max(1, _GROUP_ENTRIES // max(1, self.size))
 
 
 @dataclass(frozen=True)
 class TensorMoments:
-    """The mean and the variance of each of L tensors in n models, (n, L) each."""
+    """The mean and the variance of the entries of each parameter tensor in several models, as (models, tensors)."""
 
     means: Matrix
     variances: Matrix
 
 
 def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
-    """Compute the moments of models (n, d) in two passes. A variance that is only rounding error is set to zero."""
+    """Compute the mean and the variance of each selected tensor in each model. `models` has one row per model.
+
+    A variance that is only rounding error is set to zero.
+    """
     means = np.zeros((len(models), len(tensors.slices)))
     variances = np.zeros_like(means)
     for first in range(0, len(models), tensors.models_per_block):
-        here = slice(first, first + tensors.models_per_block)
+        block = slice(first, first + tensors.models_per_block)
         for k, part in enumerate(tensors.slices):
-            wide = models[here, part].astype(np.float64)
-            means[here, k] = np.add.reduce(wide, axis=1) / wide.shape[1]
-            wide -= means[here, k, None]
-            variances[here, k] = np.einsum("ij,ij->i", wide, wide) / wide.shape[1]
+            as_float64 = models[block, part].astype(np.float64)
+            means[block, k] = np.add.reduce(as_float64, axis=1) / as_float64.shape[1]
+            as_float64 -= means[block, k, None]
+            variances[block, k] = np.einsum("ij,ij->i", as_float64, as_float64) / as_float64.shape[1]
     variances[variances <= NOISE * means**2] = 0.0
     return TensorMoments(means, variances)
 
 
 @dataclass(frozen=True)
 class MergeInputs:
-    """The inputs of one client's merge: K models (d,) and their moments (K, L).
+    """The models that one gossip client averages, with their mixing weights.
 
-    `weights` (K,) are used for the average, and `targets` (K,) are the weights for the target variance.
+    Attributes
+    ----------
+    models : the flat models.
+    means, variances : the statistics of each parameter tensor in each model, (models, tensors).
+    weights : each model's weight in the average.
+    variance_weights : each model's weight in the target variance, to which the average is rescaled.
     """
 
     models: Sequence[Models]
@@ -97,12 +108,12 @@ class MergeInputs:
 
 @dataclass(frozen=True)
 class MergeStatistics:
-    """Statistics of n merges for each of L tensors, (n, L) each.
+    """How gossip averaging changed the variance of each parameter tensor. All arrays are (clients, tensors).
 
     Attributes
     ----------
-    before, after : the variance of the average and of the result.
-    factors : the factor f, or 1 if there was nothing to restore. It is also computed when the correction is off.
+    variance_before, variance_after : the variance of the plain average, and that of the final result.
+    factors : the factor that restores the variance, or 1 if none was lost. It is computed even if it is not applied.
     vanished : whether the average had no variance left and was therefore not rescaled.
     """
 
@@ -113,61 +124,62 @@ class MergeStatistics:
 
 
 def merge(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, correct: bool) -> MergeStatistics:
-    """Merge each row into `out` (n, d). The variance is restored if `correct` is true, and otherwise only measured.
+    """Compute each gossip client's weighted average of models, and write it into the client's row of `out`.
 
-    A row with all its weight on one model copies that model. A tensor is not rescaled if its target variance is zero or
+    With `correct`, each tensor is rescaled to restore the variance lost by averaging. Otherwise, the loss is only
+    measured. If one model has all the weight, it is copied. A tensor is not rescaled if its target variance is zero or
     if its average has no variance left.
     """
     shape = (len(rows), len(tensors.slices))
     result = np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool)
-    most = max((len(row.models) for row in rows), default=0)
-    wide = np.empty((most, tensors.size))  # A float64 buffer that is reused for each row.
+    max_models = max((len(row.models) for row in rows), default=0)
+    as_float64 = np.empty((max_models, tensors.size))  # A float64 buffer that is reused for each row.
     averages = np.empty((min(tensors.models_per_block, len(rows)), tensors.size))
     for first in range(0, len(rows), tensors.models_per_block):
         group = rows[first : first + tensors.models_per_block]
-        for place, row in enumerate(group):
-            _write_weighted_average(row, wide, averages[place])
-        here = slice(first, first + len(group))
+        for index, row in enumerate(group):
+            _write_weighted_average(row, as_float64, averages[index])
+        block = slice(first, first + len(group))
         means = np.array([np.einsum("i,il->l", row.weights, row.means) for row in group])
         targets = np.array([np.einsum("i,il->l", row.targets, row.variances) for row in group])
         copied = np.array([bool((row.weights == 1.0).any()) for row in group])
         for k, part in enumerate(tensors.slices):
             tensor = averages[: len(group), part]
-            found = _restore(tensor, means[:, k], targets[:, k], copied, correct=correct)
-            for kept, values in zip(result, found, strict=True):
-                kept[here, k] = values
-        out[here] = averages[: len(group)]
+            statistics = _restore_variance(tensor, means[:, k], targets[:, k], copied, correct=correct)
+            for array, values in zip(result, statistics, strict=True):
+                array[block, k] = values
+        out[block] = averages[: len(group)]
     return MergeStatistics(*result)
 
 
-def _write_weighted_average(row: MergeInputs, wide: Matrix, average: Vector) -> None:
+def _write_weighted_average(row: MergeInputs, as_float64: Matrix, average: Vector) -> None:
     """Write the weighted average of the models into `average`. They are added in the order in which they are listed."""
-    whole = np.flatnonzero(row.weights == 1.0)
-    if len(whole):
-        average[:] = row.models[whole[0]]  # the others have weight 0, and 0 * inf would be NaN
+    full_weight = np.flatnonzero(row.weights == 1.0)
+    if len(full_weight):
+        average[:] = row.models[full_weight[0]]  # the others have weight 0, and 0 * inf would be NaN
         return
-    for place, model in enumerate(row.models):
-        wide[place] = model
-    np.einsum("i,ij->j", row.weights, wide[: len(row.models)], out=average)
+    for index, model in enumerate(row.models):
+        as_float64[index] = model
+    np.einsum("i,ij->j", row.weights, as_float64[: len(row.models)], out=average)
 
 
-def _restore(
+def _restore_variance(
     averages: Matrix, mean: Vector, target: Vector, copied: npt.NDArray[np.bool_], *, correct: bool
 ) -> tuple[npt.NDArray[Any], ...]:
-    """Measure the variance of one tensor in n averages (n, size), and return the fields of `MergeStatistics`.
+    """Measure the variance of one tensor in several averaged models and, with `correct`, restore it in place.
 
-    If `correct` is true, also restore the variance in place.
+    Return the fields of `MergeStatistics` for this tensor.
     """
-    centred = averages - mean[:, None]
-    found = np.einsum("ij,ij->i", centred, centred) / averages.shape[1]
-    found[found <= NOISE * mean**2] = 0.0
-    vanished = (target > 0) & (found <= VANISHED * target) & ~copied
+    centered = averages - mean[:, None]
+    variance = np.einsum("ij,ij->i", centered, centered) / averages.shape[1]
+    variance[variance <= NOISE * mean**2] = 0.0
+    vanished = (target > 0) & (variance <= VANISHED * target) & ~copied
     # Rounding of the mean can change a variance by a small multiple of 1e-16 * mean * standard deviation.
-    same = np.abs(target - found) <= SAME * found + 1e-14 * np.abs(mean) * np.sqrt(found)
-    moved = (target > 0) & ~vanished & ~same & ~copied
-    factor = np.sqrt(np.divide(target, found, out=np.ones(len(found)), where=moved))
-    if correct and moved.any():
-        centred *= factor[:, None]
-        centred += mean[:, None]
-        averages[moved] = centred[moved]
-    return found, np.where(moved, target, found) if correct else found, factor, vanished
+    same = np.abs(target - variance) <= SAME * variance + 1e-14 * np.abs(mean) * np.sqrt(variance)
+    is_rescaled = (target > 0) & ~vanished & ~same & ~copied
+    factor = np.sqrt(np.divide(target, variance, out=np.ones(len(variance)), where=is_rescaled))
+    if correct and is_rescaled.any():
+        centered *= factor[:, None]
+        centered += mean[:, None]
+        averages[is_rescaled] = centered[is_rescaled]
+    return variance, np.where(is_rescaled, target, variance) if correct else variance, factor, vanished

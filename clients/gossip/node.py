@@ -1,7 +1,7 @@
-"""A gossip node: it holds its clients' models, trains them, publishes them, and merges them as the driver instructs.
+"""The client side of gossip training: clients train their own models, share them, and average them with neighbors.
 
-Published models go directly from host to host; the driver receives only small reports. Optimizer state, such as
-momentum, stays with the client and is not merged.
+Models go directly from one worker process to another, and the main process receives only small reports. Optimizer
+state, such as momentum, stays with each client and is not averaged.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ Models = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class PeerPlan:
-    """The gossip settings of a node.
+    """The settings that worker processes need for gossip (decentralized) training.
 
     Attributes
     ----------
-    correct : whether merging restores the variance of each tensor.
-    track : whether the variances are reported.
-    tensors : the tensors to which `correct` and `track` apply; see `TensorSlices.from_layout`.
-    common : whether all clients start from the same model.
+    restores_variance : whether averaged tensors are rescaled to restore the variance lost by averaging.
+    reports_variance : whether the variance of each tensor is reported.
+    tensors : the tensors to which both options apply: "all", or the "weights" with at least two dimensions.
+    has_common_start : whether all clients start from the same model.
     """
 
     num_clients: int
@@ -57,7 +57,10 @@ class PeerPlan:
 
 @dataclass(frozen=True)
 class PublishedModels:
-    """The models (n, d) of the clients that a node has just trained, and their moments (n, L), for other nodes."""
+    """The newly trained models that a group of gossip clients shares with its neighbors, one row per client.
+
+    `means` and `variances` hold the statistics of each model's parameter tensors.
+    """
 
     clients: Ids
     models: Models
@@ -67,7 +70,7 @@ class PublishedModels:
 
 @dataclass(frozen=True)
 class ModelSum:
-    """The sum (d,) of a node's models, published so that an evaluation can compute the mean model."""
+    """The sum of the models of one group of gossip clients, from which evaluation computes the mean of all models."""
 
     total: Vector
 
@@ -78,7 +81,7 @@ _ModelWithMoments = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 
 @dataclass
 class _StoredModel:
-    """A model that is stored for later rounds. `uses` counts the merges that still need it."""
+    """A neighbor's model that arrives with a delay, stored until it is averaged. `uses` counts the pending averages."""
 
     model: Models
     means: npt.NDArray[np.float64]
@@ -91,15 +94,15 @@ class _UndoRecord:
     """The state of some clients before they trained in `round`, kept so that the round can be undone."""
 
     round: int
-    places: Ids
+    indices: Ids
     models: Models
-    kept: Models | float
-    taken: Ids
+    optimizer_state: Models | float
+    completed_rounds: Ids
     variances: npt.NDArray[np.float64]
 
 
 class PeerNode:
-    """A node whose clients keep their own models. Client i belongs to node i mod num_nodes."""
+    """A group of gossip clients (a node), each with its own model. Client i belongs to node i mod num_nodes."""
 
     def __init__(
         self,
@@ -114,11 +117,11 @@ class PeerNode:
         self.faults, self.timeout_s = faults, timeout_s
         self.clients = np.arange(index, plan.num_clients, plan.num_nodes)
         self.tensors = TensorSlices.from_layout(trainer.layout, plan.tensors)
-        self._measured = plan.correct or plan.track
-        self._start()
+        self._measures_variance = plan.correct or plan.track
+        self._reset()
 
-    def _start(self) -> None:
-        """Reset the node to its state before round 1."""
+    def _reset(self) -> None:
+        """Reset the clients' models and optimizer states to their values before round 1."""
         if self.plan.common:
             self.models: Models = np.tile(self.trainer.create_initial_model(), (len(self.clients), 1))
         else:
@@ -128,39 +131,39 @@ class PeerNode:
         self.inbox: dict[tuple[int, int], _StoredModel] = {}
         self.moments = self._compute_moments(self.models)
         self._stale = np.zeros(len(self.clients), bool)
-        self._before: _UndoRecord | None = None
+        self._undo_record: _UndoRecord | None = None
 
     def _compute_moments(self, models: Models) -> TensorMoments:
-        if self._measured:
+        if self._measures_variance:
             return compute_moments(models, self.tensors)
-        nothing = np.zeros((len(models), len(self.tensors.slices)))
-        return TensorMoments(nothing, nothing.copy())
+        zeros = np.zeros((len(models), len(self.tensors.slices)))
+        return TensorMoments(zeros, zeros.copy())
 
     def _find_indices(self, clients: Ids) -> Ids:
         return clients // self.plan.num_nodes
 
     def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
         """Train clients from their own models. Return a report, the ids of those that succeeded, and their models."""
-        places = self._find_indices(clients)
-        starts, kept = self.models[places], None if self.kept is None else self.kept[places]
-        measured = self.moments.variances[places]
-        self._before = _UndoRecord(round, places, starts, 0.0 if kept is None else kept, self.taken, measured)
+        indices = self._find_indices(clients)
+        starts, kept = self.models[indices], None if self.kept is None else self.kept[indices]
+        measured = self.moments.variances[indices]
+        self._undo_record = _UndoRecord(round, indices, starts, 0.0 if kept is None else kept, self.taken, measured)
         delivered: list[Ids] = [np.zeros(0, np.int64)]
 
-        def take(lane: LaneResult) -> None:
-            here = self._find_indices(lane.clients)
-            self.models[here, : lane.deltas.shape[1]] += lane.deltas
+        def store_lane(lane: LaneResult) -> None:
+            rows = self._find_indices(lane.clients)
+            self.models[rows, : lane.deltas.shape[1]] += lane.deltas
             if lane.buffers is not None:
-                self.models[here, lane.deltas.shape[1] :] = lane.buffers
+                self.models[rows, lane.deltas.shape[1] :] = lane.buffers
             if lane.kept is not None:
                 if self.kept is None:
                     self.kept = np.zeros((len(self.models), lane.kept.shape[1]), np.float32)
-                self.kept[here] = lane.kept
-            taken[here] += 1
+                self.kept[rows] = lane.kept
+            taken[rows] += 1
             delivered.append(lane.clients)
 
         taken = self.taken.copy()  # Update a copy, so that a retried lane draws the same batches.
-        done = UpdateDelivery(
+        outcome = UpdateDelivery(
             self.trainer,
             self.faults,
             starts,
@@ -168,68 +171,70 @@ class PeerNode:
             round,
             kept,
             timeout_s=self.timeout_s,
-            given=self._build_training_inputs if self.trainer.carries else None,
-        ).run(take)
+            given=self._build_adjustments if self.trainer.carries else None,
+        ).run(store_lane)
         self.taken = taken
-        good = np.concatenate(delivered)
-        here = self._find_indices(good)
+        succeeded = np.concatenate(delivered)
+        rows = self._find_indices(succeeded)
         report: dict[str, Any] = {
-            "statistics": done.statistics,
-            "failures": [[f.client, f.kind, f.text] for f in done.failures],
+            "statistics": outcome.statistics,
+            "failures": [[f.client, f.kind, f.text] for f in outcome.failures],
         }
-        before = self.moments.variances[here]
-        offered = self.models if len(here) == len(self.models) else self.models[here]
-        fresh = self._compute_moments(offered)
-        self.moments.means[here], self.moments.variances[here] = fresh.means, fresh.variances
-        self._stale[here] = False
+        before = self.moments.variances[rows]
+        trained_models = self.models if len(rows) == len(self.models) else self.models[rows]
+        fresh = self._compute_moments(trained_models)
+        self.moments.means[rows], self.moments.variances[rows] = fresh.means, fresh.variances
+        self._stale[rows] = False
         if self.plan.track:
             report["variance_before"] = before.sum(axis=0).tolist()
             report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
-        return report, good, PublishedModels(good, offered, fresh.means, fresh.variances)
+        return report, succeeded, PublishedModels(succeeded, trained_models, fresh.means, fresh.variances)
 
-    def _build_training_inputs(self, clients: Ids) -> Given:
-        """Return the number of rounds that each client has trained, which `carry_batches` needs."""
+    def _build_adjustments(self, clients: Ids) -> Given:
+        """Return training adjustments that hold each client's number of completed rounds, for `carry_batches`."""
         return Given(taken=self.taken[self._find_indices(clients)])
 
     def merge(self, round: int, rows: MixingRows, kept: tuple[Ids, Ids], published: Published) -> dict[str, Any]:
-        """Merge models that were published in this round or are stored in the inbox, and return a report.
+        """Replace each receiving client's model with a weighted average of its own and its neighbors' models.
+
+        Return a report with the number of clients and, if they are measured, the variances of the tensors.
 
         Parameters
         ----------
-        rows : for each receiving client, the models to merge and their weights.
-        kept : the senders whose models of this round must be stored in the inbox, and the number of merges that need
-            each.
+        rows : for each receiving client, the models to average and their weights.
+        delayed : the senders whose models of this round arrive later, and the number of averages that need each model.
+        published : the models trained in this round, by node.
         """
-        self._before = None  # From here on, the round cannot be undone.
+        self._undo_record = None  # From here on, the round cannot be undone.
         self._refresh_moments(rows)
-        made = [self._collect_merge_inputs(round, rows, k, published) for k in range(len(rows.clients))]
-        out = np.empty((len(made), self.tensors.size), np.float32)
-        tensors = self.tensors if self._measured else TensorSlices((), (), self.tensors.size)
-        merged = merge(made, out, tensors, correct=self.plan.correct)
+        inputs = [self._collect_merge_inputs(round, rows, k, published) for k in range(len(rows.clients))]
+        out = np.empty((len(inputs), self.tensors.size), np.float32)
+        tensors = self.tensors if self._measures_variance else TensorSlices((), (), self.tensors.size)
+        merged = merge(inputs, out, tensors, correct=self.plan.correct)
         self._prune_inbox(round, rows)
         for sender, uses in zip(*(part.tolist() for part in kept), strict=True):
             # Copy the rows, because a view would keep all models of the sender's node in memory.
             model, means, variances = (row.copy() for row in self._find_published_model(sender, published))
             self.inbox[round, sender] = _StoredModel(model, means, variances, uses)
-        places = self._find_indices(rows.clients)
+        indices = self._find_indices(rows.clients)
         layout = self.trainer.layout
         if layout.buffers.local:
-            out[:, layout.size :] = self.models[places, layout.size :]  # Local buffers are not averaged.
-        if len(places) == len(self.models):
+            out[:, layout.size :] = self.models[indices, layout.size :]  # Local buffers are not averaged.
+        if len(indices) == len(self.models):
             self.models = out
         else:
             self.models = self.models.copy()  # Other nodes may still be reading the published array.
-            self.models[places] = out
-        if self._measured:
-            self.moments.variances[places] = merged.after
-            self._stale[places] = True
-        return self._summarize(merged) if self._measured else {"merged": len(made)}
+            self.models[indices] = out
+        if self._measures_variance:
+            self.moments.variances[indices] = merged.after
+            self._stale[indices] = True
+        return self._summarize_merge(merged) if self._measures_variance else {"merged": len(inputs)}
 
     def _refresh_moments(self, rows: MixingRows) -> None:
-        """Recompute the tensors' means and variances for the models that a merge has changed."""
-        mine = self._find_indices(rows.clients)
-        stale = mine[self._stale[mine]]
-        if self._measured and len(stale):
+        """Recompute the mean and variance of each tensor for the clients whose models changed by averaging."""
+        receivers = self._find_indices(rows.clients)
+        stale = receivers[self._stale[receivers]]
+        if self._measures_variance and len(stale):
             fresh = compute_moments(self.models[stale], self.tensors)
             self.moments.means[stale], self.moments.variances[stale] = fresh.means, fresh.variances
             self._stale[stale] = False
@@ -246,32 +251,32 @@ class PeerNode:
     def _find_sender_model(
         self, round: int, client: int, sender: int, sent: int, published: Published
     ) -> _ModelWithMoments:
-        """Return a sender's model with its tensors' means and variances.
+        """Return the model that a gossip client receives from `sender`, with the means and variances of its tensors.
 
-        The model is the client's own, one published in this round, or one stored in the inbox.
+        It is the client's own model, a model trained in this round, or a delayed model from the inbox.
         """
         if sender == client:
-            place = sender // self.plan.num_nodes
-            return self.models[place], self.moments.means[place], self.moments.variances[place]
+            row = sender // self.plan.num_nodes
+            return self.models[row], self.moments.means[row], self.moments.variances[row]
         if sent == round:
             return self._find_published_model(sender, published)
         waiting = self.inbox[sent, sender]
         return waiting.model, waiting.means, waiting.variances
 
     def _find_published_model(self, sender: int, published: Published) -> _ModelWithMoments:
-        offer = published[sender % self.plan.num_nodes]
-        place = int(np.searchsorted(offer.clients, sender))
-        return offer.models[place], offer.means[place], offer.variances[place]
+        publication = published[sender % self.plan.num_nodes]
+        row = int(np.searchsorted(publication.clients, sender))
+        return publication.models[row], publication.means[row], publication.variances[row]
 
     def _prune_inbox(self, round: int, rows: MixingRows) -> None:
-        """Remove the models from the inbox that no later merge needs."""
+        """Delete the stored copies of delayed neighbor models that no client needs any more."""
         used = (rows.sent != round) & (rows.senders != rows.receivers)
         for key in zip(rows.sent[used].tolist(), rows.senders[used].tolist(), strict=True):
             self.inbox[key].uses -= 1
             if self.inbox[key].uses == 0:
                 del self.inbox[key]
 
-    def _summarize(self, merged: MergeStatistics) -> dict[str, Any]:
+    def _summarize_merge(self, merged: MergeStatistics) -> dict[str, Any]:
         return {
             "merged": len(merged.after),
             "variance_merged": merged.after.sum(axis=0).tolist(),
@@ -281,7 +286,7 @@ class PeerNode:
         }
 
     def sum_models(self) -> ModelSum:
-        """Return the sum of this node's models, added in ascending order of clients."""
+        """Return the sum of the models of this node's gossip clients, added in order of client ID."""
         total = np.zeros(self.tensors.size)
         for model in self.models:
             total += model
@@ -301,36 +306,36 @@ class PeerNode:
         mean /= self.plan.num_clients
         distance = 0.0
         for model in self.models:
-            away = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
-            distance += float(np.einsum("i,i->", away, away))
-        scores = [self.evaluator.evaluate(self.models[place]) for place in self._find_indices(clients)]
+            difference = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
+            distance += float(np.einsum("i,i->", difference, difference))
+        scores = [self.evaluator.evaluate(self.models[row]) for row in self._find_indices(clients)]
         report: dict[str, Any] = {"distance": distance}
         if self.index == 0:
             report["mean"] = self.evaluator.evaluate(mean.astype(np.float32))
         names = scores[0].keys() if scores else ()
-        return report, {name: np.array([found[name] for found in scores]) for name in names}
+        return report, {name: np.array([score[name] for score in scores]) for name in names}
 
     def commit_or_roll_back(self, round: int) -> None:
         """Bring the clients to their state after `round`, undoing the training of a later round that was abandoned."""
-        before, self._before = self._before, None
+        before, self._undo_record = self._undo_record, None
         if before is None or before.round <= round:
             return
-        self.models[before.places], self.taken = before.models, before.taken
-        self.moments.variances[before.places], self._stale[before.places] = before.variances, True
+        self.models[before.indices], self.taken = before.models, before.completed_rounds
+        self.moments.variances[before.indices], self._stale[before.indices] = before.variances, True
         if self.kept is not None:
-            self.kept[before.places] = before.kept
+            self.kept[before.indices] = before.optimizer_state
 
     def export(self, round: int) -> tuple[Ids, Models]:
-        """Return this node's clients and their models after `round`."""
+        """Return the IDs of this node's gossip clients and their models after `round`, one row per client."""
         self.commit_or_roll_back(round)
         return self.clients, self.models
 
     def save(self, folder: Path, round: int) -> None:
-        """Write the node's models, optimizer state and inbox, as they were after `round`, into a checkpoint folder."""
+        """Write the clients' models, optimizer states and delayed messages after `round` into a checkpoint folder."""
         self.commit_or_roll_back(round)
         arrays: dict[str, npt.NDArray[Any]] = {"models": self.models, "variances": self.moments.variances}
         if self.kept is not None:
-            arrays["velocity"] = self.kept  # The key dates from when the optimizer state was only momentum.
+            arrays["velocity"] = self.kept  # Existing checkpoints use this key for the optimizer state.
         if self.trainer.carries:
             arrays["taken"] = self.taken
         if self.inbox:
@@ -340,8 +345,8 @@ class PeerNode:
         save_arrays(folder / f"node-{self.index}.npz", arrays)
 
     def restore(self, folder: Path | None, round: int) -> None:
-        """Load the state that `save` wrote. Without a folder, return to the state before round 1."""
-        self._start()
+        """Load the gossip clients' state from a checkpoint folder. Without a folder, reset it to before round 1."""
+        self._reset()
         if folder is None:
             return
         with np.load(folder / f"node-{self.index}.npz", allow_pickle=False) as arrays:
@@ -353,6 +358,6 @@ class PeerNode:
             self.moments = TensorMoments(self._compute_moments(self.models).means, arrays["variances"])
             self._stale[:] = True
             if "waiting" in arrays:
-                kept, means, variances = (arrays[f"waiting.{name}"] for name in ("model", "means", "variances"))
+                models, means, variances = (arrays[f"waiting.{name}"] for name in ("model", "means", "variances"))
                 for row, (sent, sender, uses) in enumerate(arrays["waiting"].tolist()):
-                    self.inbox[sent, sender] = _StoredModel(kept[row], means[row], variances[row], uses)
+                    self.inbox[sent, sender] = _StoredModel(models[row], means[row], variances[row], uses)

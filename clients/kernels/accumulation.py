@@ -1,4 +1,4 @@
-"""The gradient of one local step, computed in parts (`client.accumulate`) and in `client.precision`."""
+"""Gradient accumulation (`client.accumulate`) and mixed precision (`client.precision`) for one local step."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Gradients = Sequence[Tensor | None]
 
 
 def compute_output(module: nn.Module, x: Tensor, precision: str) -> Tensor:
-    """Return the module's output. In bfloat16 the forward pass runs under autocast, and the output is float32."""
+    """Run a module on the batch `x`. With the precision bfloat16, use autocast and convert the output to float32."""
     if precision == "float32":
         output: Tensor = module(x)
         return output
@@ -30,23 +30,23 @@ def accumulate(
     y: Tensor,
     size: int,
 ) -> tuple[Tensor, Gradients]:
-    """Return the mean loss of a batch and its gradients, from passes over at most `size` examples.
+    """Return the mean loss of a batch and its gradients, computed in parts of at most `size` examples to save memory.
 
-    Each part is weighted by its share of the targets that count, so that the result is that of one pass.
+    Each part is weighted by its share of the unmasked targets, so the result equals that of a single pass.
 
     Parameters
     ----------
-    differentiate : maps inputs, targets and a weight to the weighted mean loss and its gradients. A gradient is None
-        if the loss does not use the parameter.
+    differentiate : takes inputs, targets and a weight, and returns the weighted mean loss and its gradients. A gradient
+        is None if the loss does not use the parameter.
     """
     counts = torch.stack([part.sum() for part in torch.split(loss.counted(y), size)])
     shares = counts / counts.sum().clamp(min=torch.finfo(counts.dtype).tiny)  # All targets may be masked.
     total = torch.zeros((), device=x.device)
     sums: dict[int, Tensor] = {}
     for part, targets, share in zip(torch.split(x, size), torch.split(y, size), shares, strict=True):
-        value, found = differentiate(part, targets, share)
+        value, gradients = differentiate(part, targets, share)
         total += value
-        used = {k: gradient for k, gradient in enumerate(found) if gradient is not None}
+        used = {k: gradient for k, gradient in enumerate(gradients) if gradient is not None}
         for k, gradient in zip(used, make_writable([*used.values()]), strict=True):
             sums[k] = sums[k].add_(gradient) if k in sums else gradient
-    return total, [sums.get(k) for k in range(len(found))]
+    return total, [sums.get(k) for k in range(len(gradients))]

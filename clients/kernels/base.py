@@ -1,4 +1,4 @@
-"""The kernel interface: train a lane of clients from given parameters, and return their updates."""
+"""The interface of a kernel (an implementation of local training), and the result that it returns."""
 
 from __future__ import annotations
 
@@ -18,25 +18,32 @@ AT_ONCE = 1024
 
 @dataclass(frozen=True)
 class LaneResult:
-    """The results of local training for C clients. Row c belongs to `clients[c]`.
+    """The results of local training for a group of clients that trained together (a lane). Row i is `clients[i]`.
 
-    The arrays with d columns are the kernel's own buffers, and are valid only until its next `train`.
+    `deltas` and `optimizer_state` may be views of the kernel's own buffers. Copy them before the kernel trains again.
 
     Attributes
     ----------
-    clients : (C,) the client ids, in the order in which they were given.
-    deltas : (C, d) float32, the trained parameters minus the starting parameters.
-    losses : (C,) float64, the mean over the local steps of each batch's loss before the step. NaN if custom training
+    clients : the client IDs, in the order in which they were given.
+    deltas : float32 (clients, parameters), the trained parameters minus the starting parameters.
+    losses : each client's mean batch loss over its local steps, measured before each step. It is NaN if custom training
         code reports no loss.
-    steps : (C,) the number of local steps.
-    examples : (C,) the number of examples processed, counting repetitions.
-    kept : (C, w) float32, each client's optimizer state after the last step: its slots of d numbers each, then its step
-        count if the optimizer uses one. None if the optimizer has no state.
-    buffers : (C, b) float32, the module's buffers after the last step. None if it has no buffers.
-    states : the state that custom training code keeps for each client's next round, or None.
+    steps : the number of local steps that each client took.
+    examples : the number of examples that each client processed, including repeats.
+    optimizer_state : one float32 row per client with the optimizer's state vectors, such as momentum, followed by its
+        step count if it uses one. None if the optimizer has no state.
+    buffers : one float32 row per client with the module's buffers after training. None if the module has no buffers.
+    states : the serialized state that custom training code keeps for each client's next round, or None.
     metrics : the metrics that custom training code reports for each client, by name, or None.
     scalars : the decoded numbers that each client sent instead of its update. None if clients send updates.
-    personal : (C, s) float32, the state that a personalization method keeps for each client's next round, or None.
+    personal_state : one float32 row per client with the state of a personalization method, or None.
+
+    Examples
+    --------
+    >>> ones = np.ones(2, np.int64)
+    >>> result = LaneResult(np.array([4, 7]), np.eye(2, dtype=np.float32), np.zeros(2), steps=ones, examples=ones)
+    >>> result.at(np.array([1])).deltas.tolist()
+    [[0.0, 1.0]]
     """
 
     clients: Ids
@@ -51,23 +58,36 @@ class LaneResult:
     scalars: tuple[npt.NDArray[np.float32], ...] | None = None
     personal: npt.NDArray[np.float32] | None = None
 
-    def at(self, places: npt.NDArray[np.int64] | slice) -> LaneResult:
-        """Return a copy of the rows at `places`, or views of a slice of rows."""
+    def at(self, indices: npt.NDArray[np.int64] | slice) -> LaneResult:
+        """Return the training results of only some clients. An index array gives copies, and a slice gives views."""
 
         def select(values: Any) -> Any:
             if isinstance(values, tuple):
-                return tuple(values[row] for row in np.arange(len(values))[places])
-            return None if values is None else values[places]
+                return tuple(values[row] for row in np.arange(len(values))[indices])
+            return None if values is None else values[indices]
 
         return LaneResult(*(select(getattr(self, name)) for name in self.__dataclass_fields__))
 
 
 class Kernel(Protocol):
-    """An implementation of local training."""
+    """An implementation of the clients' local training, such as a plain loop or `torch.func.vmap` over clients.
+
+    `Trainer` chooses and builds the kernel of a run.
+
+    Examples
+    --------
+    >>> from fedsim.clients.kernels.quadratic import QuadraticKernel
+    >>> from fedsim.core import LocalWork
+    >>> from fedsim.data import Quadratic
+    >>> data = Quadratic(centers=((2.0,), (4.0,))).load(seed=0)
+    >>> kernel: Kernel = QuadraticKernel(data, LocalWork(local_steps=1, lr=0.5), seed=0)
+    >>> kernel.train(np.zeros(1, np.float32), np.array([0, 1]), round=1).deltas.tolist()
+    [[1.0], [2.0]]
+    """
 
     @property
     def name(self) -> str:
-        """The kernel's name in logs and summaries."""
+        """The name of this implementation of local training, as shown in logs and summaries."""
 
     def train(
         self,
@@ -77,12 +97,22 @@ class Kernel(Protocol):
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients (C,) of one lane for one round, independently of each other.
+        """Train a group of clients for one round, independently of each other.
 
         Parameters
         ----------
-        params : the common starting parameters (d,), or (C, d) with one row per client, as in gossip. For a kernel that
-            updates buffers, the b buffer entries follow the d parameters.
-        kept : (C, w) the optimizer states from `LaneResult.kept`, or None to start from zero.
-        given : the strategy's corrections to the gradients and the learning rate.
+        params : the flat starting model of all clients, or one row per client, as in gossip. If the kernel updates
+            buffers, they follow the parameters.
+        clients : the client IDs.
+        round : the round number, which seeds the batches and selects the learning rate.
+        optimizer_state : the clients' `LaneResult.optimizer_state` of an earlier round, or None for a new optimizer.
+        adjustments : the strategy's changes to the gradients and the learning rate.
+
+        Returns
+        -------
+        The clients' updates, losses and new optimizer states.
+
+        Raises
+        ------
+        Exception : any error of the model or the loss is passed on to the caller.
         """

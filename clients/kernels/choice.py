@@ -1,6 +1,7 @@
-"""Choose the kernel and the lane size from the model, the batch size and the device type.
+"""Choose the implementation of local training (the kernel), and how many clients train together (the lane size).
 
-The choice never depends on timings or on free memory, because the lane size affects the last bits of the results.
+The choice depends on the model, the batch size and the device type. It never depends on timings or on free memory,
+because the lane size affects the rounding of the results.
 """
 
 from __future__ import annotations
@@ -29,15 +30,21 @@ LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 TRANSIENT_FACTOR = 8
 """On a CPU, activations that autograd does not save may take this many times `lane_bytes`. They are freed at once."""
 LONGEST = 4096
-"""The maximum number of clients in a lane under `lane: auto`. Larger lanes are not faster."""
+"""The maximum number of clients that train together under `lane: auto`. Larger groups are not faster."""
 
 
 @dataclass(frozen=True)
 class KernelChoice:
-    """The kernel's name, the number of clients in a lane, and the reason for the choice.
+    """The chosen implementation of local training (the kernel), and how many clients it trains at once.
 
-    `backward` makes the sequential kernel compute gradients with `loss.backward()`. `chain` belongs to the kernel
-    `convolution`, and `tuning` to `tuned_sequential`.
+    Attributes
+    ----------
+    kernel : the kernel's name.
+    lane_size : the number of clients that train together in one batched operation.
+    reason : the reason for the choice, for the log.
+    uses_backward : whether the sequential kernel computes gradients with `loss.backward()`.
+    chain : the model's layers, for the `convolution` kernel.
+    tuning : the speedups that the `tuned_sequential` kernel applies.
     """
 
     kernel: str
@@ -49,7 +56,7 @@ class KernelChoice:
 
     @property
     def is_sequential(self) -> bool:
-        """Whether the kernel trains one client at a time, and updates the module's buffers."""
+        """Whether clients train one at a time. Only then does training update the module's buffers."""
         return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane == 1)
 
 
@@ -64,22 +71,24 @@ def choose_kernel(
     tokens: bool = False,
     found: ModuleCheckResult | None = None,
 ) -> KernelChoice:
-    """Choose the kernel (the implementation of local training) and how many clients it trains at once.
+    """Choose the implementation of local training (the kernel), and how many clients it trains at once.
 
-    `found` is the result of testing a custom model or loss on a few examples, which is called its trial.
+    `module_check` is the result of testing a custom model or loss on a few examples.
 
-    - Quadratic problems always use the `quadratic` kernel, and `lane: 1` otherwise selects `sequential`.
-      So do bfloat16, gradient accumulation and gradient checkpointing.
+    - Quadratic problems always use the `quadratic` kernel.
+    - `lane: 1`, bfloat16, gradient accumulation and gradient checkpointing select `sequential`.
     - Linear layers with ReLU use `stack` if the loss has a hand-written derivative. Other models use `vmap`.
-    - A custom model uses the kernel that its trial found.
-    - `lane: auto` takes as many clients as fit into `lane_bytes`. On a CPU, where the limit stands for a cache,
-      a client counts twice the size of the parameters plus the activations of one batch, and convolutional models
-      train one client at a time, unless `tune` changes that. On a GPU, where the limit is memory, a client
-      counts all that it allocates.
-    - Autograd saves nothing in a frozen backbone, so the activations of a custom model's forward pass count too.
+    - A custom model uses the kernel in `module_check`.
+
+    `lane: auto` trains as many clients at once as fit into `lane_bytes`:
+
+    - On a CPU, the limit stands for the cache. A client needs twice the size of the parameters plus the activations of
+      one batch. Convolutional models train one client at a time, unless `choose_convolution_kernel` changes that.
+    - On a GPU, the limit stands for memory, and a client needs everything that it allocates.
+    - For a custom model, the forward pass counts too, because autograd saves no activations in a frozen backbone.
     """
-    kind = torch.device(device).type
-    budget = work.lane_bytes or LANE_BYTES[kind]
+    device_type = torch.device(device).type
+    budget = work.lane_bytes or LANE_BYTES[device_type]
     size = sum(parameter.numel() for parameter in list_trainable(module))
     if config.trained_by == "quadratic":
         fitting = count_fitting(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
@@ -95,35 +104,41 @@ def choose_kernel(
         name, note = "vmap", f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
-    if kind == "cpu" and (config.convolves or (config.brought and has_convolutions(module))):
+    if device_type == "cpu" and (config.convolves or (config.brought and has_convolutions(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
     activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
-    each = 2 * 4 * size + activations if kind == "cpu" else _estimate_peak_bytes(work, size, activations)
+    client_bytes = 2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_bytes(work, size, activations)
     if config.brought and not work.began_in_old_release:
-        passing = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
-        each = max(
-            each, passing // TRANSIENT_FACTOR if kind == "cpu" else _estimate_peak_bytes(work, size, 0) + passing
+        forward_bytes = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
+        client_bytes = max(
+            client_bytes,
+            forward_bytes // TRANSIENT_FACTOR
+            if device_type == "cpu"
+            else _estimate_peak_bytes(work, size, 0) + forward_bytes,
         )
     return KernelChoice(
-        name, count_fitting(budget, each), f"each client needs {each} bytes, and client.lane_bytes is {budget}{note}"
+        name,
+        count_fitting(budget, client_bytes),
+        f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
     )
 
 
 def tune(
     choice: KernelChoice, work: LocalWork, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
 ) -> KernelChoice:
-    """Replace the chosen kernel with a faster one for convolutions. The module must take floats on a CPU.
+    """Switch to a faster implementation of local training if the model is a convolutional network on a CPU.
 
-    A chain of layers uses `convolution`, in lanes if it has few channels and the loss is cross-entropy. The formula for
-    `lane: auto` is that of `choose_kernel`. Other modules use `tuned_sequential` if some tuning applies to them.
+    A plain sequence of layers uses the `convolution` kernel. It trains several clients at once if it has few channels
+    and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies. Otherwise, `choice` is
+    returned. The module must take floating-point inputs.
     """
     if work.lane == 1 or work.memory_option is not None or work.untuned_convolutions:
         return choice
     chain, reason = find_chain(module, input_shape), "a chain of convolutions and dense layers"
     if chain is not None and chain.is_batchable and type(loss) is CrossEntropy and work.batch_size <= AT_ONCE:
         size = sum(parameter.numel() for parameter in list_trainable(module))
-        each = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
-        lane = count_fitting(work.lane_bytes or LANE_BYTES["cpu"], each) if work.lane == "auto" else work.lane
+        client_bytes = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
+        lane = count_fitting(work.lane_bytes or LANE_BYTES["cpu"], client_bytes) if work.lane == "auto" else work.lane
         return KernelChoice("convolution", lane, reason, chain=chain)
     if choice.kernel != "sequential":
         return choice
@@ -134,10 +149,10 @@ def tune(
 
 
 def _estimate_peak_bytes(work: LocalWork, size: int, activations: int) -> int:
-    """Estimate the GPU memory of one client in a lane, for `size` parameters and a batch's saved `activations`."""
+    """Estimate the peak GPU memory for training one client, from the parameter count and a batch's activation bytes."""
     # The weights, the update, the gradient, and one temporary of that size: a correction or a clipped gradient.
     vectors = 4
-    # Each slot of the optimizer is held, and copied into the result.
+    # Each state vector of the optimizer exists twice: in the kernel and in the result.
     vectors += 2 * chosen(work).slots
     # The backward pass allocates gradients of the activations while the saved ones are still alive.
     return 4 * size * vectors + 2 * activations
@@ -149,7 +164,7 @@ def has_convolutions(module: nn.Module) -> bool:
 
 
 def count_fitting(budget: int, each: int) -> int:
-    """Return how many items of `each` bytes fit into `budget` bytes, at least 1 and at most `LONGEST`."""
+    """Return how many items of `item_bytes` bytes fit into `budget` bytes, limited to the range 1 to 4096."""
     return max(1, min(LONGEST, budget // each))
 
 
@@ -177,5 +192,5 @@ def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ..
 
 def _make_example(module: nn.Module, input_shape: tuple[int, ...], tokens: bool) -> Tensor:
     """Return a batch of one example of zeros on the module's device."""
-    kind, place = torch.int64 if tokens else torch.float32, next(module.parameters()).device
-    return torch.zeros((1, *input_shape), dtype=kind, device=place)
+    dtype, device = torch.int64 if tokens else torch.float32, next(module.parameters()).device
+    return torch.zeros((1, *input_shape), dtype=dtype, device=device)

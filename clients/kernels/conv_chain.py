@@ -1,4 +1,7 @@
-"""Recognize a module that is a chain of convolutions, pooling, activations and dense layers, and plan how to run it."""
+"""Trace a convolutional network into a plain sequence of layers (a chain), which trains faster without autograd.
+
+A chain may contain convolutions, pooling, activations, dropout and linear layers.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +43,8 @@ from fedsim.models.modules.tracing import trace
 from fedsim.models.modules.trial import restoring_module
 from fedsim.system.memory_limit import is_allocation_error
 
-_KEY = 1
-_EXAMPLES = 3
+_TRIAL_SEED = 1
+_TRIAL_EXAMPLES = 3
 
 # Each operation is listed as a layer class, as functions, and as the names of tensor methods.
 _RELU = frozenset({nn.ReLU, torch.relu, torch.relu_, functional.relu, "relu", "relu_"})
@@ -70,7 +73,7 @@ _CHANNEL_DROPOUT = frozenset({nn.Dropout2d, functional.dropout2d})
 _RESHAPE = frozenset(
     {nn.Flatten, nn.Unflatten, torch.flatten, torch.reshape, "flatten", "view", "reshape", "unsqueeze"}
 )
-_NOTHING = frozenset({nn.Identity, store_channels_last, "contiguous", "float"})
+_NO_OPS = frozenset({nn.Identity, store_channels_last, "contiguous", "float"})
 _SIZE = frozenset({"size", getattr})
 
 
@@ -79,9 +82,9 @@ class _NoChainError(Exception):
 
 
 class _RejectTensorsMode(TorchFunctionMode):
-    """Raises `_NoChainError` if a traced module uses a real tensor, such as a buffer or one of `self.parameters()`.
+    """Aborts the tracing of a module if its forward pass uses a real tensor, such as a buffer, outside a layer.
 
-    The graph does not record such an operation, so a chain would never update a counter or clamp a weight.
+    torch.fx does not record such an operation, so the traced layers would never update a counter or clamp a weight.
     """
 
     def __torch_function__(
@@ -91,32 +94,35 @@ class _RejectTensorsMode(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Pass on a call that has no tensor among its arguments."""
+        """Run a PyTorch call that has no tensor among its arguments, and raise `_NoChainError` for any other call."""
         for value in (*args, *(kwargs or {}).values()):
-            if any(isinstance(one, Tensor) for one in (value if isinstance(value, list | tuple) else [value])):
+            if any(isinstance(item, Tensor) for item in (value if isinstance(value, list | tuple) else [value])):
                 raise _NoChainError
         return func(*args, **(kwargs or {}))
 
 
 @dataclass(frozen=True)
 class Chain:
-    """A module as a sequence of layers. The backward pass ends at `layers[first]`, the first layer with a parameter."""
+    """A convolutional network as a plain sequence of layers with hand-written backward passes.
+
+    The backward pass ends at `layers[first_trainable]`, the first layer that has a parameter.
+    """
 
     layers: tuple[Layer, ...]
     first: int
 
     @property
     def draws(self) -> bool:
-        """Whether the chain draws random numbers."""
+        """Whether the network has a dropout layer, and therefore draws random numbers."""
         return any(isinstance(layer, Dropout) for layer in self.layers)
 
     @property
     def is_batchable(self) -> bool:
-        """Whether the chain can train a lane of clients at once."""
+        """Whether all layers support training several clients in one batched operation."""
         return all(isinstance(layer, BATCHABLE) for layer in self.layers)
 
     def forward(self, x: Tensor, state: Pass) -> tuple[Tensor, list[Backward]]:
-        """Return the output for a batch, and the backward passes in the order in which to call them, from the end."""
+        """Run all layers on the batch `x`. Return the output and the layers' backward functions, to call in reverse."""
         passes = []
         for depth, layer in enumerate(self.layers):
             x, backward = layer(x, state)
@@ -137,11 +143,11 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
     if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module) or is_unsafe_in_channels_last(module):
         return None
     with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
-        generators.seed_from_key(_KEY)
+        generators.seed_from_key(_TRIAL_SEED)
         for weight in list_trainable(module):
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
-            return _build_chain(module, torch.rand((_EXAMPLES, *input_shape)))
+            return _build_chain(module, torch.rand((_TRIAL_EXAMPLES, *input_shape)))
         except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
             if is_allocation_error(error):
                 raise
@@ -149,27 +155,27 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
 
 
 def _build_chain(module: nn.Module, x: Tensor) -> Chain:
-    """Translate a module into a `Chain`, and check that both give the same output on the batch `x`."""
-    generators.seed_from_key(_KEY)
-    expected, drawn = module(x.clone()), torch.get_rng_state()
-    generators.seed_from_key(_KEY)
+    """Trace a module into a sequence of layers, and check that both give the same output on the batch `x`."""
+    generators.seed_from_key(_TRIAL_SEED)
+    expected, rng_state = module(x.clone()), torch.get_rng_state()
+    generators.seed_from_key(_TRIAL_SEED)
     with _RejectTensorsMode():
         graph = trace(module)
     reader = _GraphReader(module, graph)
-    if generators.has_drawn_since_seeding(_KEY):  # The graph holds the outcome of a draw as a constant.
+    if generators.has_drawn_since_seeding(_TRIAL_SEED):  # The graph holds the outcome of a draw as a constant.
         raise _NoChainError
     reader.run(x.clone())
     chain = _reorder_layers(reader.layers, reader.images, list_trainable(module))
-    generators.seed_from_key(_KEY)
+    generators.seed_from_key(_TRIAL_SEED)
     output, _ = chain.forward(x, Pass([weight.detach() for weight in list_trainable(module)], training=False))
     close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
-    if not close or not torch.equal(drawn, torch.get_rng_state()):
+    if not close or not torch.equal(rng_state, torch.get_rng_state()):
         raise _NoChainError
     return chain
 
 
 def _has_hooks(module: nn.Module) -> bool:
-    """Return whether a layer or a parameter has a hook, which a chain would not call."""
+    """Return whether a layer or a parameter has a PyTorch hook, which the hand-written passes would not call."""
     kinds = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
     hooks = [hook for part in module.modules() for kind in kinds for hook in getattr(part, kind).values()]
     # The hooks of `calling` leave a tensor as it is.
@@ -178,9 +184,9 @@ def _has_hooks(module: nn.Module) -> bool:
 
 
 class _GraphReader(fx.Interpreter):
-    """Runs a traced module, and translates each operation on the activations into layers.
+    """Runs a module's torch.fx graph, and translates each operation into a layer with a hand-written backward pass.
 
-    `images` gives the input shape (C, H, W) of each convolution, by the index of its weight.
+    `images` holds the input shape (channels, height, width) of each convolution, by the index of its weight.
     """
 
     def __init__(self, module: nn.Module, graph: fx.Graph) -> None:
@@ -191,7 +197,7 @@ class _GraphReader(fx.Interpreter):
         self._last: fx.Node | None = None
 
     def run_node(self, n: fx.Node) -> Any:
-        """Run one operation of the graph, and record its layers."""
+        """Run one operation of the torch.fx graph, and append the layers that implement it to `layers`."""
         result = super().run_node(n)
         tensors = [node for node in n.all_input_nodes if isinstance(self.env[node], Tensor)]
         if not isinstance(result, Tensor):  # Arithmetic on sizes is allowed, because only a reshape can use it.
@@ -205,14 +211,14 @@ class _GraphReader(fx.Interpreter):
         if tensors != [self._last] or n.args[0] is not self._last or self._last in n.args[1:]:
             raise _NoChainError
         if n.op != "output":
-            self.layers += self._translate(n, self.env[tensors[0]], result)
+            self.layers += self._translate_operation(n, self.env[tensors[0]], result)
         elif self._unused:
             raise _NoChainError
         self._last = n
         return result
 
-    def _translate(self, node: fx.Node, x: Tensor, y: Tensor) -> Iterator[Layer]:
-        """Yield the layers for an operation that has mapped `x` to `y`."""
+    def _translate_operation(self, node: fx.Node, x: Tensor, y: Tensor) -> Iterator[Layer]:
+        """Yield the hand-written layers that implement one torch.fx operation, whose input was `x` and output `y`."""
         part = self.fetch_attr(str(node.target)) if node.op == "call_module" else None
         kind = node.target if part is None else type(part)
         if len(x) != len(y) or y.dtype != torch.float32 or "forward" in getattr(part, "__dict__", ()):
@@ -222,16 +228,18 @@ class _GraphReader(fx.Interpreter):
         elif len(node.all_input_nodes) > 1:  # The operation depends on a size, perhaps that of the batch.
             raise _NoChainError
         elif type(part) is nn.Linear and x.ndim == 2:
-            yield Dense(self._use(part.weight), None if part.bias is None else self._use(part.bias))
+            yield Dense(
+                self._claim_parameter(part.weight), None if part.bias is None else self._claim_parameter(part.bias)
+            )
         elif type(part) is nn.Conv2d and x.ndim == 4 and part.padding_mode == "zeros":
             left, right, above, below = part._reversed_padding_repeated_twice
             if (left, above) != (right, below):
                 raise _NoChainError
-            weight = self._use(part.weight)
+            weight = self._claim_parameter(part.weight)
             self.images[weight] = tuple(x.shape[1:])
             yield Convolution(weight, as_pair(part.stride), (above, left), as_pair(part.dilation), part.groups)
             if part.bias is not None:
-                yield Bias(self._use(part.bias))
+                yield Bias(self._claim_parameter(part.bias))
         elif kind in _DROPOUT or (kind in _CHANNEL_DROPOUT and x.ndim == 4):
             options = _read_options(node, part, p=0.5, training=True)
             if options["training"]:
@@ -241,14 +249,19 @@ class _GraphReader(fx.Interpreter):
         elif kind in _MAX_POOL | _MEAN_POOL and x.ndim == 4 and _is_2x2_pooling(node, part, mean=kind in _MEAN_POOL):
             yield Pool(mean=kind in _MEAN_POOL)
         elif kind in _INCREASING | _ELEMENTWISE:
-            yield Function(part or _bind(node), elementwise=True, increasing=kind in _INCREASING)
-        elif kind in _MAX_POOL | _MEAN_POOL | _ADAPTIVE_POOL or (kind in _SOFTMAX and _is_per_example(node, part, x)):
-            yield Function(part or _bind(node))
-        elif kind not in _NOTHING:
+            yield Function(part or _bind_arguments(node), elementwise=True, increasing=kind in _INCREASING)
+        elif kind in _MAX_POOL | _MEAN_POOL | _ADAPTIVE_POOL or (
+            kind in _SOFTMAX and _is_softmax_per_example(node, part, x)
+        ):
+            yield Function(part or _bind_arguments(node))
+        elif kind not in _NO_OPS:
             raise _NoChainError
 
-    def _use(self, weight: Tensor) -> int:
-        """Return the index of a parameter, which must be trainable and not used before."""
+    def _claim_parameter(self, weight: Tensor) -> int:
+        """Return the index of a trainable parameter and mark it as used.
+
+        A frozen or reused parameter aborts tracing.
+        """
         if id(weight) not in self._unused:
             raise _NoChainError
         return self._unused.pop(id(weight))
@@ -271,14 +284,14 @@ def _is_2x2_pooling(node: fx.Node, part: nn.Module | None, *, mean: bool) -> boo
     return usual and [*map(as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
 
 
-def _is_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:
-    """Return whether a softmax leaves out the batch axis. Lanes and evaluation join and split batches."""
+def _is_softmax_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:
+    """Return whether a softmax normalizes each example separately, so that batches can be joined and split freely."""
     axis = _read_options(node, part, dim=None)["dim"]
     return x.ndim == 2 if axis is None else bool(axis % x.ndim)
 
 
-def _bind(node: fx.Node) -> Callable[[Tensor], Tensor]:
-    """Return a function or a tensor method with all its arguments but the first."""
+def _bind_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
+    """Return a torch.fx operation as a function of its input tensor, with all its other arguments fixed."""
     function = getattr(Tensor, node.target) if isinstance(node.target, str) else node.target
     arguments, keywords = node.args[1:], dict(node.kwargs)
     return lambda x: function(x, *arguments, **keywords)
@@ -293,18 +306,20 @@ def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], wei
         raise _NoChainError
     for depth in range(len(layers)):
         # Pooling first leaves a quarter of the entries to the layers that it passes.
-        while layers[depth] == Pool() and depth and _keeps_maximum(layers[depth - 1]):
+        while layers[depth] == Pool() and depth and _commutes_with_max_pool(layers[depth - 1]):
             layers[depth - 1], layers[depth] = layers[depth], layers[depth - 1]
             depth -= 1
-    first, start = next((depth, one) for depth, one in enumerate(layers) if isinstance(one, Dense | Convolution))
+    first, start = next((depth, item) for depth, item in enumerate(layers) if isinstance(item, Dense | Convolution))
     layers[first] = replace(start, first=True)
     for depth in reversed(range(len(layers))):
         if isinstance(layer := layers[depth], Convolution) and layer.is_simple:
-            layers[depth:] = _choose_form(layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight])
+            layers[depth:] = _choose_implementation(
+                layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
+            )
     return Chain(tuple(layers), first)
 
 
-def _keeps_maximum(layer: Layer) -> bool:
+def _commutes_with_max_pool(layer: Layer) -> bool:
     """Return whether applying a layer before max pooling equals applying it afterward."""
     if isinstance(layer, Dropout):
         return layer.channels
@@ -315,8 +330,10 @@ def _is_elementwise(layer: Layer) -> bool:
     return isinstance(layer, Bias | Relu) or (isinstance(layer, Function) and layer.elementwise)
 
 
-def _choose_form(layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor) -> list[Layer]:
-    """Choose the fastest implementation of a convolution. Return its layers, followed by the `rest` of the chain."""
+def _choose_implementation(
+    layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor
+) -> list[Layer]:
+    """Choose the fastest implementation of a convolution, and return its layers followed by the later layers `rest`."""
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
     ) and winograd.has_even_sides(image):

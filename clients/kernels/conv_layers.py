@@ -1,10 +1,11 @@
-"""The layers of the `convolution` kernel, each with a hand-written backward pass.
+"""Layers with hand-written backward passes, with which convolutional networks train faster on a CPU.
 
 Calling a layer returns its output and a function that maps the gradient of the output to the gradient of the input.
-That function also stores the gradient of the layer's parameter. Images always have the shape (B, C, H, W), but each
-convolution stores them in the order that suits it: channels last, or examples last.
+That function also stores the gradient of the layer's parameter. Images always have the shape (batch, channels, height,
+width), but each convolution stores them in the memory order that suits it: channels last, or examples last.
 
-The layers in `BATCHABLE` also take a lane of A clients. Their inputs and weights then have a leading axis of length A.
+The layers in `BATCHABLE_LAYERS` can train several clients at once. Their inputs and weights then have a leading client
+axis.
 """
 
 from __future__ import annotations
@@ -25,21 +26,21 @@ aten = torch.ops.aten
 Backward = Callable[[Tensor], Tensor]
 Pair = tuple[int, int]
 
-_VECTOR = 8
+_SIMD_WIDTH = 8
 """The number of float32 values in an AVX2 vector."""
 
 
 @dataclass
 class Pass:
-    """The state of one pass over a batch.
+    """The weights, gradients and options that the hand-written layers share in one forward and backward pass.
 
     Attributes
     ----------
     weights : the module's trainable parameters, detached.
     training : whether a backward pass follows.
-    rate : if given, dense layers take a plain SGD step with this rate in place, and store no gradient.
-    lane : the leading axis of all tensors: (A,) for a lane, and () for a single client.
-    gradients : filled by the backward pass, by the index of the parameter.
+    sgd_rate : if given, linear layers take a plain SGD step with this learning rate in place, and store no gradient.
+    lane_shape : the leading axis of all tensors: (clients,) if several clients train at once, and otherwise ().
+    gradients : the gradients by parameter index. The backward pass fills them in.
     """
 
     weights: Sequence[Tensor]
@@ -50,17 +51,17 @@ class Pass:
 
 
 class Layer(Protocol):
-    """One operation of a chain."""
+    """A network layer with a hand-written backward pass."""
 
     def __call__(self, x: Tensor, state: Pass, /) -> tuple[Tensor, Backward]:
-        """Return the output for the batch `x`, and the layer's backward pass."""
+        """Return the layer's output for the batch `x`, and a function that runs its backward pass."""
 
 
 @dataclass(frozen=True)
 class Dense:
-    """A linear layer, y = x W^T + b, that refers to W and b by their indices among the parameters.
+    """A linear layer with a hand-written backward pass. `weight` and `bias` are indices into the model's parameters.
 
-    The `first` layer of a chain does not compute the gradient of its input.
+    If the layer is the network's first (`is_first`), it does not compute the gradient of its input.
     """
 
     weight: int
@@ -72,14 +73,14 @@ class Dense:
         weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
-            before = error if self.first else error @ weight  # This must precede the change of the weights.
+            input_gradient = error if self.first else error @ weight  # This must precede the change of the weights.
             if state.rate is None:
                 state.gradients[self.weight] = error.mT @ x
             else:
                 (weight.baddbmm_ if state.lane else weight.addmm_)(error.mT, x, alpha=-state.rate)
             if self.bias is not None:
                 state.gradients[self.bias] = error.sum(-2)
-            return before
+            return input_gradient
 
         y = x @ weight.mT
         return y if self.bias is None else y.add_(state.weights[self.bias].unsqueeze(-2)), backward
@@ -87,7 +88,7 @@ class Dense:
 
 @dataclass(frozen=True)
 class Bias:
-    """Adds the bias of a convolution to (..., C, H, W) in place. As a layer of its own, it can follow the pooling."""
+    """Adds a convolution's bias to images in place. It is a separate layer so that it can run after the pooling."""
 
     weight: int
 
@@ -140,9 +141,9 @@ class Reshape:
 
 @dataclass(frozen=True)
 class Function:
-    """Any other operation without parameters. Autograd differentiates it.
+    """Wraps any operation without parameters as a layer, and uses autograd for its backward pass.
 
-    An `elementwise` function treats each entry separately. It may also be `increasing`.
+    `elementwise` says that the operation treats each entry separately, and `increasing` that it is also monotonic.
     """
 
     apply: Callable[[Tensor], Tensor]
@@ -164,7 +165,7 @@ class Function:
 
 @dataclass(frozen=True)
 class Pool:
-    """Takes the maximum or the `mean` of each 2x2 window."""
+    """A 2x2 pooling layer: max pooling by default, or average pooling if `mean` is set."""
 
     mean: bool = False
 
@@ -173,13 +174,17 @@ class Pool:
         x = channels_last(x)
         if self.mean:
             return Function(lambda x: functional.avg_pool2d(x, 2))(x, state)
-        y, places = _pool(x)
-        return y, lambda error: _unpool(error, x, places)
+        y, indices = _pool(x)
+        return y, lambda error: _unpool(error, x, indices)
 
 
 @dataclass(frozen=True)
 class Convolution:
-    """A convolution without bias, in the channels-last format. `weight` and `first` are as in `Dense`."""
+    """A 2D convolution layer without bias, computed in the channels-last memory format.
+
+    `weight` is an index into the model's parameters. A layer with `is_first` does not compute the gradient of its
+    input.
+    """
 
     weight: int
     stride: Pair
@@ -198,19 +203,19 @@ class Convolution:
         x, weight = channels_last(x), channels_last(state.weights[self.weight])
 
         def backward(error: Tensor) -> Tensor:
-            before, state.gradients[self.weight] = self.differentiate(error, x, weight, (not self.first, True))
-            return before
+            input_gradient, state.gradients[self.weight] = self.differentiate(error, x, weight, (not self.first, True))
+            return input_gradient
 
         return self.convolve(x, weight), backward
 
     def convolve(self, x: Tensor, weight: Tensor) -> Tensor:
-        """Return the output for images `x`."""
+        """Return the convolution of the images `x` with `weight`, using this layer's stride, padding and dilation."""
         return functional.conv2d(x, weight, None, self.stride, self.padding, self.dilation, self.groups)
 
     def differentiate(
         self, error: Tensor, x: Tensor, weight: Tensor, wanted: tuple[bool, bool]
     ) -> tuple[Tensor, Tensor]:
-        """Return the gradients of the input and of the weight. Only those that are `wanted` are defined."""
+        """Return the gradients of a convolution's input and weight. `wanted` says which of the two to compute."""
         geometry = self.stride, self.padding, self.dilation, False, (0, 0), self.groups
         of_input, of_weight, _ = aten.convolution_backward.default(error, x, weight, None, *geometry, (*wanted, False))
         return of_input, of_weight
@@ -227,18 +232,18 @@ class WinogradConvolution:
         x, weight = channels_last(x), state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
-            before, state.gradients[self.weight] = winograd.differentiate(error, x, weight)
-            return before
+            input_gradient, state.gradients[self.weight] = winograd.differentiate(error, x, weight)
+            return input_gradient
 
         return winograd.convolve(x, weight), backward
 
 
 @dataclass(frozen=True)
 class PooledConvolution:
-    """A simple convolution and 2x2 max pooling, in the channels-last format.
+    """A convolution with stride 1 that is fused with the following 2x2 max pooling, in the channels-last format.
 
-    Only the maximum of a window has a gradient, so three quarters of the usual backward pass multiply by zero. If
-    `sparse` is set, the weight gradient skips these products.
+    Only the maximum of a pooling window has a gradient, so three quarters of the usual backward pass multiply by zero.
+    If `sparse` is set, the weight gradient skips these products.
     """
 
     convolution: Convolution
@@ -250,35 +255,35 @@ class PooledConvolution:
         x, weight = channels_last(x), state.weights[layer.weight]
         filters = weight.shape[0]
         # Convolution and pooling are several times as fast if the filters fill whole SIMD vectors.
-        weight = channels_last(_pad_axis(weight, 0, -filters % _VECTOR))
+        weight = channels_last(_pad_axis(weight, 0, -filters % _SIMD_WIDTH))
         unpooled = layer.convolve(x, weight)
-        y, places = _pool(unpooled)
+        y, indices = _pool(unpooled)
 
         def backward(error: Tensor) -> Tensor:
-            error = _pad_axis(error, 1, -filters % _VECTOR)
+            error = _pad_axis(error, 1, -filters % _SIMD_WIDTH)
             wanted = not layer.first, not self.sparse
-            before, gradient = layer.differentiate(_unpool(error, unpooled, places), x, weight, wanted)
+            input_gradient, gradient = layer.differentiate(_unpool(error, unpooled, indices), x, weight, wanted)
             if self.sparse:
-                gradient = self._sum_patches(error, places, x, weight.shape)
+                gradient = self._compute_sparse_gradient(error, indices, x, weight.shape)
             state.gradients[layer.weight] = gradient[:filters]
-            return before
+            return input_gradient
 
         return y[:, :filters], backward
 
-    def _sum_patches(self, error: Tensor, places: Tensor, x: Tensor, shape: torch.Size) -> Tensor:
-        """Return the weight gradient: each filter adds up the input patches of its maxima.
+    def _compute_sparse_gradient(self, error: Tensor, indices: Tensor, x: Tensor, shape: torch.Size) -> Tensor:
+        """Compute the weight gradient of a max-pooled convolution from only the input patches that produced a maximum.
 
         `embedding_bag` computes such weighted sums of selected rows. It runs once for each row of the filter, because a
         table of patch rows stays in the cache, and a table of whole patches does not.
         """
         filters, channels, height, width = shape
-        above, beside = self.convolution.padding
-        padded = functional.pad(x.permute(0, 2, 3, 1), (0, 0, beside, beside, above, above))
+        top_padding, side_padding = self.convolution.padding
+        padded = functional.pad(x.permute(0, 2, 3, 1), (0, 0, side_padding, side_padding, top_padding, top_padding))
         patch_rows = padded.unfold(2, width, 1).transpose(3, 4)  # (B, padded height, output width, width, channels)
         examples, rows, columns = patch_rows.shape[:3]
         table = patch_rows.reshape(-1, width * channels)
-        corners = places.contiguous().add(torch.arange(examples).view(-1, 1, 1, 1) * (rows * columns)).view(-1)
-        bags = torch.arange(0, len(corners), prod(places.shape[2:]))  # There is one bag per example and filter.
+        corners = indices.contiguous().add(torch.arange(examples).view(-1, 1, 1, 1) * (rows * columns)).view(-1)
+        bags = torch.arange(0, len(corners), prod(indices.shape[2:]))  # There is one bag per example and filter.
         factors = error.contiguous().view(-1)
         gradient = torch.empty((height, filters, width, channels))
         for row in range(height):
@@ -288,37 +293,40 @@ class PooledConvolution:
 
 
 class WindowConvolution:
-    """A convolution before 2x2 pooling, computed as one matrix product. This is fastest for few channels.
+    """A convolution that precedes 2x2 pooling, computed as one matrix product. This is fastest for few channels.
 
-    The four outputs of a pooling window read one input patch with the side k + 1. Each filter is copied to its four
-    offsets in such a patch, which gives a matrix (4 * filters, patch). It multiplies the patches (patch, windows * B).
-    Compared with the usual unfolding, there are a quarter as many patches to copy, and the matrix is less narrow.
+    For a k x k filter, the four outputs of a pooling window read one input patch of size (k + 1) x (k + 1). Each filter
+    is copied to its four offsets in such a patch, which gives a matrix (4 * filters, patch). That matrix multiplies the
+    patches (patch, windows * batch). Compared with the usual unfolding (im2col), there are a quarter as many patches to
+    copy, and the matrix is less narrow.
 
-    The output is (4, B, filters, H / 2, W / 2), with the examples last in memory. `WindowPool` reduces its first axis.
-    `image` is the shape (C, H, W) of the input, and `filters` that of the weight.
+    The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory. `WindowPool` reduces its
+    first axis. `image` is the input's shape (channels, height, width), and `filters` is the weight's shape.
     """
 
     def __init__(self, convolution: Convolution, image: Sequence[int], filters: Sequence[int]) -> None:
         self._convolution, self._image = convolution, image
         count, channels, height, width = filters
-        above, beside = convolution.padding
+        top_padding, side_padding = convolution.padding
         # Pixels are numbered from 1, and the padding is pixel 0.
-        numbers = functional.pad(torch.arange(1, prod(image) + 1).view(*image), (beside, beside, above, above))
+        numbers = functional.pad(
+            torch.arange(1, prod(image) + 1).view(*image), (side_padding, side_padding, top_padding, top_padding)
+        )
         patches = numbers.unfold(1, height + 1, 2).unfold(2, width + 1, 2).permute(0, 3, 4, 1, 2)
         self._windows, self._pixels = patches.shape[3:], patches.flatten()
         # For the backward pass: the entries of the patches, sorted by pixel, and where each pixel's entries start.
         uses = torch.bincount(self._pixels, minlength=prod(image) + 1)
         self._entries, self._starts = self._pixels.argsort(stable=True)[int(uses[0]) :], uses.cumsum(0)[:-1] - uses[0]
-        # The places of the four copies in the matrix, and the weight at each place. A zero follows the last weight.
+        # The indices of the four copies in the matrix, and the weight at each index. A zero follows the last weight.
         self._matrix = 4 * count, channels * (height + 1) * (width + 1)
-        places = torch.arange(prod(self._matrix)).view(2, 2, count, channels, height + 1, width + 1)
-        copies = [places[i, j, :, :, i : i + height, j : j + width] for i in (0, 1) for j in (0, 1)]
+        indices = torch.arange(prod(self._matrix)).view(2, 2, count, channels, height + 1, width + 1)
+        copies = [indices[i, j, :, :, i : i + height, j : j + width] for i in (0, 1) for j in (0, 1)]
         self._copies = torch.stack(copies).flatten()
         self._sources = torch.full((prod(self._matrix),), prod(filters))
         self._sources[self._copies] = torch.arange(prod(filters)).repeat(4)
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Return the four outputs of each pooling window, and the backward function."""
+        """Return the four convolution outputs of each 2x2 pooling window, and the backward function."""
         index, lane, examples = self._convolution.weight, state.lane, x.shape[-4]
         weight, (rows, size) = state.weights[index], self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
@@ -333,7 +341,9 @@ class WindowConvolution:
             if self._convolution.first:
                 return error
             spread = (matrix.mT @ error).view(prod(lane), -1, examples)
-            summed = torch.stack([torch.embedding_bag(one, self._entries, self._starts)[0] for one in spread])
+            summed = torch.stack(
+                [torch.embedding_bag(client_rows, self._entries, self._starts)[0] for client_rows in spread]
+            )
             return summed.mT.view(x.shape)
 
         return (matrix @ patches).view(*lane, 4, -1, *self._windows, examples).movedim((-5, -1), (0, -4)), backward
@@ -341,7 +351,7 @@ class WindowConvolution:
 
 @dataclass(frozen=True)
 class WindowPool:
-    """Takes the maximum or the `mean` over the first axis of the output of a `WindowConvolution`."""
+    """Completes the 2x2 pooling after a `WindowConvolution`: it takes the maximum or `mean` of each window's values."""
 
     mean: bool = False
 
@@ -357,17 +367,17 @@ class WindowPool:
             return y, lambda error: torch.empty_like(x).copy_(error / 4)
         # As a 2x2 image with very many channels, the windows use PyTorch's vectorized pooling and its rule for ties.
         image = x.as_strided((clients, size, 2, 2), (4 * size, 1, 2 * size, size))
-        y, places = _pool(image)
+        y, indices = _pool(image)
 
         def backward(error: Tensor) -> Tensor:
             error = _restride(error, strides).as_strided(y.shape, y.stride())
-            return _unpool(error, image, places).as_strided(x.shape, x.stride())
+            return _unpool(error, image, indices).as_strided(x.shape, x.stride())
 
         return y.as_strided(x.shape[1:], strides), backward
 
 
 BATCHABLE = (Dense, Bias, Relu, Reshape, Function, WindowConvolution, WindowPool)
-"""The layers that accept a lane of clients."""
+"""The types of layers that can train several clients in one batched operation."""
 
 
 def _restride(x: Tensor, strides: tuple[int, ...]) -> Tensor:
@@ -376,12 +386,12 @@ def _restride(x: Tensor, strides: tuple[int, ...]) -> Tensor:
 
 
 def _pad_axis(x: Tensor, axis: int, zeros: int) -> Tensor:
-    """Append zeros along one of four axes."""
+    """Append `zeros` zeros along one axis of a four-dimensional tensor."""
     return functional.pad(x, (0, 0) * (3 - axis) + (0, zeros)) if zeros else x
 
 
 def channels_last(x: Tensor) -> Tensor:
-    """Return (B, C, H, W) with the channels last in memory, and with strides that show this even if C is 1."""
+    """Return a batch of images in the channels-last memory format, with matching strides even for a single channel."""
     return x.to(memory_format=torch.channels_last)
 
 
@@ -403,7 +413,10 @@ def _is_unsafe_convolution(weight: Tensor, stride: int | Sequence[int], dilation
 
 
 class UnsafeCallDetector(TorchFunctionMode):
-    """Applies the test of `is_unsafe_in_channels_last` to the calls in a block, including those of `F.conv2d`."""
+    """Detects convolution calls inside a `with` block that could crash oneDNN in the channels-last memory format.
+
+    Unlike `is_unsafe_in_channels_last`, which inspects layers, this also sees direct calls of `F.conv2d`.
+    """
 
     found = False
 
@@ -414,28 +427,30 @@ class UnsafeCallDetector(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Make the call, and set `found` if it is an unsafe convolution."""
+        """Run a PyTorch call, and record whether it is a convolution that is unsafe in the channels-last format."""
         if func is torch.conv2d or func is torch.conv_transpose2d:
             last = ("dilation",) if func is torch.conv2d else ("output_padding", "groups", "dilation")
-            given = dict(zip(("input", "weight", "bias", "stride", "padding", *last), args, strict=False))
-            given |= kwargs or {}
-            self.found |= _is_unsafe_convolution(given["weight"], given.get("stride", 1), given.get("dilation", 1))
+            arguments = dict(zip(("input", "weight", "bias", "stride", "padding", *last), args, strict=False))
+            arguments |= kwargs or {}
+            self.found |= _is_unsafe_convolution(
+                arguments["weight"], arguments.get("stride", 1), arguments.get("dilation", 1)
+            )
         return func(*args, **(kwargs or {}))
 
 
 def as_pair(value: int | Sequence[int]) -> Pair:
-    """Return an option of a layer, such as its stride, for both axes."""
+    """Convert a layer option such as the stride to a (height, width) pair. A single integer applies to both."""
     return (value, value) if isinstance(value, int) else (value[0], value[-1])
 
 
 def _pool(x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the maxima of the 2x2 windows of channels-last images, and their flat places in the image."""
-    y, places = aten.max_pool2d_with_indices.default(x, (2, 2))
-    return y, places
+    """Apply 2x2 max pooling to channels-last images. Return the maxima and their flat indices within each image."""
+    y, indices = aten.max_pool2d_with_indices.default(x, (2, 2))
+    return y, indices
 
 
-def _unpool(error: Tensor, x: Tensor, places: Tensor) -> Tensor:
-    """Return the gradient of the images `x`: the errors of the maxima at their places, and zero elsewhere."""
+def _unpool(error: Tensor, x: Tensor, indices: Tensor) -> Tensor:
+    """Run the backward pass of 2x2 max pooling: route each gradient to the position of its maximum in `x`."""
     geometry = (2, 2), (2, 2), (0, 0), (1, 1), False
-    spread: Tensor = aten.max_pool2d_with_indices_backward.default(channels_last(error), x, *geometry, places)
+    spread: Tensor = aten.max_pool2d_with_indices_backward.default(channels_last(error), x, *geometry, indices)
     return spread

@@ -1,9 +1,11 @@
-"""The two kernels for convolutional networks on a CPU, and the forward passes with which their models are evaluated.
+"""Two fast implementations (kernels) of local training for convolutional networks on a CPU.
 
-- `convolution` trains a chain of layers with hand-written passes; see `conv_chain`. A chain with few channels trains
-  in lanes, because the overhead of its many small operations matters. Other chains train one client at a time.
-- `tuned_sequential` trains any other module with autograd, but in the channels-last format if that is safe, and with
-  Winograd's form for wide layers.
+- `convolution` trains a plain sequence of layers with hand-written backward passes. A network with few channels trains
+  several clients at once, because the overhead of its many small operations matters. Others train one client at a time.
+- `tuned_sequential` trains any other network with autograd. It uses the channels-last format if that is safe, and
+  Winograd's algorithm for layers with many channels.
+
+`choose_forward_function` gives evaluation the same speedups.
 """
 
 from __future__ import annotations
@@ -38,16 +40,16 @@ from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 EVALUATED_AT_ONCE = 64
-"""The number of examples that a chain evaluates in one pass. Their activations stay in the cache."""
+"""The number of images that a convolutional network evaluates at once, so that the activations stay in the cache."""
 _SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
 _MEAN, _IGNORED = 1, -100
 """The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators."""
 _ONE, _NO_BIAS = torch.ones(()), torch.zeros((1, 1))
-_KEY = 1
+_TRIAL_SEED = 1
 
 
 class ConvolutionStepper:
-    """Takes one local step for several clients at once, for a `Chain` of layers with the cross-entropy loss."""
+    """Takes one local step of a small convolutional network for several clients at once, with cross-entropy."""
 
     name = "convolution"
 
@@ -67,7 +69,7 @@ class ConvolutionStepper:
 def _begin_step(
     weights: Sequence[Tensor], stacked: StackedParameters, update: StepSettings, lane: tuple[int, ...] = ()
 ) -> Pass:
-    """Return the state for a step's passes. With plain SGD, the dense layers update themselves."""
+    """Create the state for one step's forward and backward pass. With plain SGD, linear layers update in place."""
     return Pass(weights, rate=update.rate if update.plain and not stacked.shift else None, lane=lane)
 
 
@@ -77,7 +79,7 @@ def _run_backward(passes: list[Backward], error: Tensor) -> None:
 
 
 def _finish_step(state: Pass, stacked: StackedParameters, update: StepSettings) -> None:
-    """Apply the gradients that the backward pass has stored."""
+    """Update the model's weights with the gradients that the hand-written backward pass has stored."""
     if state.rate is None:
         gradients = [state.gradients[index] for index in range(len(state.weights))]
         stacked.apply(update, gradients if state.lane else [gradient.unsqueeze(0) for gradient in gradients])
@@ -87,25 +89,28 @@ def _finish_step(state: Pass, stacked: StackedParameters, update: StepSettings) 
 
 
 class ConvolutionKernel(SequentialKernel):
-    """Trains one client at a time with `chain` instead of autograd. The other arguments are `SequentialKernel`'s."""
+    """Trains a convolutional network for one client at a time, with hand-written backward passes instead of autograd.
+
+    `chain` holds the network's layers. The other arguments are those of `SequentialKernel`.
+    """
 
     name = "convolution"
 
     def __init__(self, chain: Chain, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._chain = chain
-        self._draws = self._loss.brought or chain.draws
+        self._is_random = self._loss.brought or chain.draws
 
     def _step(
         self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
         if x.shape[0] > AT_ONCE:  # The gradients of the parts must be stored and summed.
             return super()._step(stacked, update, x, y, key)
-        if self._draws:
+        if self._is_random:
             generators.seed_from_key(key)
-        state = _begin_step(self._memory, stacked, update)
+        state = _begin_step(self._weight_storage, stacked, update)
         with torch.inference_mode():
-            loss = self._propagate(x, y, state)
+            loss = self._run_forward_and_backward(x, y, state)
             _finish_step(state, stacked, update)
         return stacked, loss
 
@@ -114,11 +119,11 @@ class ConvolutionKernel(SequentialKernel):
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
         state = Pass([weight.detach() for weight in self._weights])
         with torch.no_grad():
-            loss = self._propagate(x, y, state, _ONE if share is None else share)
+            loss = self._run_forward_and_backward(x, y, state, _ONE if share is None else share)
         return loss if share is None else loss * share, [state.gradients[k] for k in range(len(self._weights))]
 
-    def _propagate(self, x: Tensor, y: Tensor, state: Pass, share: Tensor = _ONE) -> Tensor:
-        """Return the mean loss of a batch, and run the backward pass of that loss times `share`."""
+    def _run_forward_and_backward(self, x: Tensor, y: Tensor, state: Pass, share: Tensor = _ONE) -> Tensor:
+        """Run the forward and backward pass on a batch, and return its mean loss. Gradients are scaled by `share`."""
         output, passes = self._chain.forward(x, state)
         if type(self._loss) is CrossEntropy:  # These are autograd's operations, without the cost of its engine.
             logs = output.log_softmax(1)
@@ -136,7 +141,7 @@ class ConvolutionKernel(SequentialKernel):
 
 @dataclass(frozen=True)
 class Tuning:
-    """The speedups for a convolutional module that is not a plain `Chain` of layers."""
+    """The speedups for a convolutional network on a CPU: the channels-last format and Winograd's algorithm."""
 
     channels_last: bool
     winograd: bool
@@ -146,16 +151,16 @@ class Tuning:
         return " and ".join(["channels last"] * self.channels_last + ["Winograd convolutions"] * self.winograd)
 
     def prepare(self, x: Tensor) -> Tensor:
-        """Return a batch in the memory format that the module should get. The activations inherit it."""
+        """Convert a batch of images to the channels-last memory format, if that speedup is enabled."""
         return channels_last(x) if self.channels_last else x
 
     def activate(self) -> AbstractContextManager[object]:
-        """Return the context in which to call the module."""
+        """Return a context manager in which wide convolutions use Winograd's algorithm, if that speedup is enabled."""
         return winograd.WinogradMode() if self.winograd else nullcontext()
 
 
 class TunedSequentialKernel(SequentialKernel):
-    """A `SequentialKernel` that calls the module with the speedups in `tuning`."""
+    """Trains a convolutional network one client at a time, with channels-last images or Winograd's algorithm."""
 
     name = "tuned_sequential"
 
@@ -171,7 +176,7 @@ class TunedSequentialKernel(SequentialKernel):
 
 
 def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
-    """Return the speedups that are valid for a module in its current mode, train or eval."""
+    """Return whether a module can use the channels-last format and Winograd's algorithm in its current mode."""
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
@@ -180,14 +185,14 @@ def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
 
 
 def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
-    """Return whether the channels-last format is safe for the module's calls and leaves its output unchanged.
+    """Return whether a module runs safely on channels-last images and gives the same output as on ordinary ones.
 
-    The format makes `view` fail, and it permutes dropout masks.
+    That memory format makes `view` fail, and it permutes dropout masks.
     """
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
         with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
-            generators.seed_from_key(_KEY)
+            generators.seed_from_key(_TRIAL_SEED)
             output: Tensor = module(prepare(torch.rand((4, *input_shape))))
             return output
 
@@ -202,7 +207,10 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
 
 
 def choose_forward(module: nn.Module, kernel: str, input_shape: tuple[int, ...]) -> Callable[[Tensor], Tensor]:
-    """Return the forward pass for a module in eval mode, given the name of the kernel that trains its model."""
+    """Return the function that computes a module's output during evaluation, with the same speedups as in training.
+
+    `kernel` is the name of the implementation of local training. Without speedups, the result is the module itself.
+    """
     chain = find_chain(module, input_shape) if kernel == ConvolutionKernel.name else None
     if chain is not None and not chain.draws:  # Dropout that stays on in eval mode draws a mask for the whole batch.
 

@@ -1,4 +1,4 @@
-"""Supply the kernels with tensors: aligned copies of arrays, sources of examples, and the batches of a lane.
+"""Load the clients' training batches as tensors on the training device.
 
 Examples are gathered in main memory, or from a copy of the dataset on the GPU.
 """
@@ -62,7 +62,7 @@ def as_readonly_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
 
 
 class ReusableMatrix:
-    """A float32 matrix with `width` columns that is reused between rounds and grows to fit the largest lane."""
+    """A float32 buffer with `width` columns and one row per client. It is reused between rounds and grows as needed."""
 
     def __init__(self, width: int, device: torch.device) -> None:
         self._width = width
@@ -70,7 +70,7 @@ class ReusableMatrix:
         self._rows = torch.empty((0, width), device=device)
 
     def get_rows(self, count: int) -> Tensor:
-        """Return the first `count` rows, without clearing them."""
+        """Return a view of the buffer's first `count` rows. They may still hold values from an earlier use."""
         if count > len(self._rows):
             self._rows = torch.empty((count, self._width), device=self._device)
         return self._rows[:count]
@@ -81,7 +81,7 @@ class Source(Protocol):
 
     @property
     def counts(self) -> npt.NDArray[np.int64]:
-        """The number of examples of each client, (N,)."""
+        """The number of training examples of each client."""
 
     @property
     def example_bytes(self) -> int:
@@ -89,26 +89,36 @@ class Source(Protocol):
 
     @property
     def black(self) -> Tensor | None:
-        """The normalized value of a black pixel in each channel (c, 1, ...), or None without normalization."""
+        """The value of a black pixel in each channel after normalization, or None if images are not normalized."""
 
     @property
     def key(self) -> Any:
-        """Identifies the dataset. Sources of the same data have the same key."""
+        """A hashable value that identifies the dataset. Sources that read the same data have the same key."""
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return x (C, B, *input_shape) and y (C, B, *target_shape) for positions (C, B) inside each client (C,)."""
+        """Return the features and targets of some clients' examples, each with the leading axes (clients, examples).
+
+        `positions` has one row per client, with indices into that client's examples.
+        """
 
 
-_POOLS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDictionary()
+_DEVICE_DATASETS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDictionary()
 """The device copies of datasets, by dataset and device. All trainers and runs of a process share them."""
 
 
 def create_source(data: ClientData, device: torch.device) -> Source:
-    """Return the source for a dataset. PyTorch gathers in-memory data on the device; other data use their `rows()`."""
+    """Return an object that supplies a dataset's examples as tensors on `device`.
+
+    An in-memory dataset is copied to the device once. Any other dataset is read batch by batch.
+
+    Raises
+    ------
+    CapacityError : the dataset does not fit on the GPU.
+    """
     if not isinstance(data, Partitioned) or isinstance(data, LazyData):
         return GatheringSource(data, device)
     try:
-        return _POOLS.get((id(data), device)) or _POOLS.setdefault(
+        return _DEVICE_DATASETS.get((id(data), device)) or _DEVICE_DATASETS.setdefault(
             (id(data), device), DeviceResidentSource(data, device)
         )
     except torch.OutOfMemoryError as error:
@@ -116,7 +126,7 @@ def create_source(data: ClientData, device: torch.device) -> Source:
 
 
 class GatheringSource:
-    """Gathers examples with the data's own `rows()`, and copies them to the device."""
+    """Supplies training examples by reading them from the dataset on the CPU and copying each batch to the device."""
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
         self._data, self._device = data, device
@@ -130,24 +140,24 @@ class GatheringSource:
         self.example_bytes = 4 * prod(data.input_shape)
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return the examples (x, y) at `positions` (C, B) of the given clients, copied to the device."""
+        """Read the examples (x, y) at `positions`, which has one row per client, and copy them to the device."""
         return self.to_tensors(self._data.rows(clients, positions))
 
     def to_tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
-        """Return examples on the device. Lazy features that are new and aligned need no copy on a CPU."""
+        """Convert examples to tensors (x, y) on the device. On a CPU, freshly read lazy features are not copied."""
         if isinstance(self._data, LazyData) and self._device.type == "cpu" and examples.x.ctypes.data % ALIGNMENT == 0:
             return torch.from_numpy(examples.x), copy_to_tensor(examples.y, self._device)
         return copy_to_tensor(examples.x, self._device), copy_to_tensor(examples.y, self._device)
 
 
 class DeviceResidentSource:
-    """Gathers examples from a copy of the dataset on the device, with the same results as `GatheringSource`.
+    """Supplies training examples from a copy of the whole dataset on the GPU. On a CPU, the dataset is not copied.
 
-    On a CPU the dataset is not copied.
+    The results are bitwise identical to those of `GatheringSource`.
     """
 
     def __init__(self, data: Partitioned, device: torch.device) -> None:
-        self._data = data  # While the pool lives, no other object can get the id that `_POOLS` knows it by.
+        self._data = data  # This reference keeps `id(data)`, the key in `_DEVICE_DATASETS`, from being reused.
         self._x, self._y = as_readonly_tensor(data.x, device), as_readonly_tensor(data.y, device)
         self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
         self._statistics, self.black = None, None
@@ -160,10 +170,10 @@ class DeviceResidentSource:
         self.example_bytes = 4 * prod(data.input_shape)
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return the examples (x, y) at `positions` (C, B) of the given clients, gathered on the device."""
+        """Return the examples (x, y) at `positions`, which has one row per client, from the dataset on the device."""
         starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
-        places = np.minimum(positions + starts[:, None], last[:, None])
-        index = as_readonly_tensor(self._order[places].reshape(-1), self._device)
+        indices = np.minimum(positions + starts[:, None], last[:, None])
+        index = as_readonly_tensor(self._order[indices].reshape(-1), self._device)
         x = self._x.index_select(0, index).view(*positions.shape, *self._x.shape[1:])  # (C, B, *input_shape)
         y = self._y.index_select(0, index).view(*positions.shape, *self._y.shape[1:])
         if x.dtype == torch.int64:  # tokens
@@ -182,13 +192,13 @@ _GATHER_BYTES = 1 << 22
 
 @dataclass(frozen=True)
 class Step:
-    """The batches of one step, for the first A clients of a lane. The other clients have finished.
+    """The mini-batches of one local step, for all clients of a batched group that are still training.
 
     Attributes
     ----------
-    x : (A, B, *input_shape) features.
-    y : (A, B, *target_shape) targets.
-    scale : (A, B) float32, 1/size for the examples of a batch of that size and 0 for padding. It is (1, B) if all
+    x : the features, (clients, batch, *input_shape).
+    y : the targets, (clients, batch, *target_shape).
+    example_weights : (clients, batch), 1 / batch size for a real example and 0 for padding. It has a single row if all
         clients have the same batch sizes.
     """
 
@@ -200,50 +210,57 @@ class Step:
 def iterate_lane_steps(
     source: Source, clients: Ids, batches: Batches, device: torch.device, augment: RoundAugmenter | None = None
 ) -> Iterator[Step]:
-    """Yield the steps of a lane whose clients are sorted by their number of steps, most first."""
-    # If all clients have the same batch sizes, `cuts` has a single row.
-    cuts, many = batches.cuts, len(clients) if batches.cuts.alike else 1
-    broad = batches.positions.shape[2]
-    parts = _split_steps(source, len(cuts.active), len(clients) * broad)
-    training = [slice(0, cuts.active[part.start] * many) for part in parts]
-    blocks = [_BatchBlock(clients[places], places, part) for places, part in zip(training, parts, strict=True)]
-    for part, (x, y) in zip(parts, _gather(source, blocks, batches, augment), strict=True):
-        first, active = part.start, cuts.active[part]
-        scale = copy_to_tensor(cuts.example_weights[: active[0], part], device)
+    """Yield the mini-batches of each local step for clients that train together.
+
+    The clients must be sorted by their number of steps, in descending order.
+    """
+    # If all clients have the same batch sizes, the table of sizes has a single row.
+    batch_sizes, clients_per_row = batches.cuts, len(clients) if batches.cuts.alike else 1
+    padded_size = batches.positions.shape[2]
+    parts = _split_steps(source, len(batch_sizes.active), len(clients) * padded_size)
+    training = [slice(0, batch_sizes.active[part.start] * clients_per_row) for part in parts]
+    blocks = [_BatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
+    for part, (x, y) in zip(parts, _load_blocks(source, blocks, batches, augment), strict=True):
+        first, active = part.start, batch_sizes.active[part]
+        scale = copy_to_tensor(batch_sizes.example_weights[: active[0], part], device)
         for k, count in enumerate(active):
-            rows, width = count * many, cuts.widths[first + k]
-            columns = slice(k * broad, k * broad + width)  # x is (A, K * B, ...); these are the columns of step k.
+            rows, width = count * clients_per_row, batch_sizes.widths[first + k]
+            columns = slice(
+                k * padded_size, k * padded_size + width
+            )  # x is (A, K * B, ...); these are the columns of step k.
             yield Step(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
 
 
 def iterate_client_batches(
     source: Source, client: Ids, batches: Batches, place: int, augment: RoundAugmenter | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the batches x (B, *input_shape), y (B, *target_shape) of the client (1,) in row `place` of `batches`.
+    """Yield the mini-batches (x, y) of one client. `row` is the client's row in `batches`, and `client` holds its ID.
 
-    Each batch is a new allocation, so that its alignment does not depend on the previous clients.
+    Each batch is a new allocation, so that its memory alignment does not depend on the previous clients.
     """
     sizes = batches.cuts.get_client_sizes(place)
-    broad = batches.positions.shape[2]
-    blocks = [_BatchBlock(client, slice(place, place + 1), part) for part in _split_steps(source, len(sizes), broad)]
-    for block, (x, y) in zip(blocks, _gather(source, blocks, batches, augment), strict=True):
+    padded_size = batches.positions.shape[2]
+    blocks = [
+        _BatchBlock(client, slice(place, place + 1), part) for part in _split_steps(source, len(sizes), padded_size)
+    ]
+    for block, (x, y) in zip(blocks, _load_blocks(source, blocks, batches, augment), strict=True):
         for k, size in enumerate(sizes[block.steps]):
-            rows = slice(k * broad, k * broad + size)
+            rows = slice(k * padded_size, k * padded_size + size)
             # A lazy batch is already a new allocation, and large images are slow to copy.
-            whole = _is_lazy(source) and x.shape[1] == size and augment is None
-            yield x[0] if whole else x[0, rows].clone(), y[0, rows].clone()
+            is_fresh = _is_lazy(source) and x.shape[1] == size and augment is None
+            yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
 
 
 def has_random_examples(source: Source) -> bool:
-    """Return whether a source's examples may depend on the round and the step in which they are gathered."""
+    """Return whether reading examples from `source` may be random, as with a dataset that applies random transforms."""
     return isinstance(source, GatheringSource) and source.seeded is not None
 
 
 class _BatchBlock(NamedTuple):
-    """Batches that are gathered in one call: some `steps` of the `clients` (A,) at `places` in a `Batches`."""
+    """The mini-batches that are loaded in one call: a range of local `steps`, for the `clients` in some `rows`."""
 
     clients: Ids
-    places: slice
+    rows: slice
     steps: slice
 
 
@@ -252,39 +269,39 @@ def _is_lazy(source: Source) -> bool:
 
 
 def _split_steps(source: Source, steps: int, examples: int) -> list[slice]:
-    """Divide steps of `examples` examples each into ranges that are gathered together. Lazy data go step by step."""
+    """Divide a round's local steps into ranges whose batches are loaded in one call. Lazy data load step by step."""
     chunk = 1 if _is_lazy(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 
-def _gather(
+def _load_blocks(
     source: Source, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield augmented x (A, K * B, ...) and y for each block of A clients and K steps."""
+    """Load and augment the examples of each block of clients and steps, as tensors (clients, examples, ...)."""
     if isinstance(source, GatheringSource) and source.seeded is not None:
-        found = map(source.to_tensors, _read_seeded_examples(source.seeded, blocks, batches))
+        loaded = map(source.to_tensors, _read_seeded_examples(source.seeded, blocks, batches))
     else:
-        found = map(partial(_gather_rows, source, batches), blocks)
-    for (clients, places, part), (x, y) in zip(blocks, found, strict=True):
+        loaded = map(partial(_gather_rows, source, batches), blocks)
+    for (clients, rows, part), (x, y) in zip(blocks, loaded, strict=True):
         if augment is None:
             yield x, y
         else:
-            positions = batches.positions[places, part]
+            positions = batches.positions[rows, part]
             images = x.view(*positions.shape, *x.shape[2:])
             yield augment.apply(images, clients, part.start, positions, source.black).view(x.shape), y
 
 
 def _gather_rows(source: Source, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
-    return source.rows(block.clients, batches.positions[block.places, block.steps].reshape(len(block.clients), -1))
+    return source.rows(block.clients, batches.positions[block.rows, block.steps].reshape(len(block.clients), -1))
 
 
 def _read_seeded_examples(
     data: SeededRows | LazyData, blocks: list[_BatchBlock], batches: Batches
 ) -> Iterator[Examples]:
     def read(number: int) -> Examples:
-        clients, places, part = blocks[number]
-        sizes = batches.cuts.select_clients(np.arange(places.start, places.stop))[:, part]
-        return data.batches(clients, batches.positions[places, part], sizes, batches.round, part.start)
+        clients, rows, part = blocks[number]
+        sizes = batches.cuts.select_clients(np.arange(rows.start, rows.stop))[:, part]
+        return data.batches(clients, batches.positions[rows, part], sizes, batches.round, part.start)
 
     if isinstance(data, LazyData):
         return prefetch_batches(read, len(blocks), data.features.reader)

@@ -1,4 +1,4 @@
-"""Batched training: the clients' parameters are stacked along a leading axis, and each step updates all of them."""
+"""Train a group of clients (a lane) at once: their parameters are stacked, and each local step updates all of them."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from fedsim.optimizers.pacing import AdaptiveRates
 
 
 class Stepper(Protocol):
-    """Computes one local step for stacked clients."""
+    """Takes one local training step for several clients whose parameters are stacked along a leading axis."""
 
     @property
     def name(self) -> str:
-        """The kernel's name in logs and summaries."""
+        """The name of this implementation of local training, as shown in logs and summaries."""
 
     def step(self, stacked: StackedParameters, batch: feed.Step, update: StepSettings) -> Tensor:
-        """Update the stacked parameters by one step, and return the batches' mean losses (A,) before the step."""
+        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
 
 
 class LaneKernel:
-    """Trains a lane with batched operations, without waiting for the device between steps.
+    """Trains a group of clients (a lane) with batched operations, without waiting for the GPU between steps.
 
-    Clients are sorted by their number of steps, most first. The clients that are still training are then always the
-    first rows, and the rows of finished clients are not touched again.
+    Clients are sorted by their number of steps, in descending order. The clients that are still training are then
+    always the first rows, and the rows of finished clients are not touched again.
     """
 
     def __init__(
@@ -54,8 +54,8 @@ class LaneKernel:
         self._weights = [ReusableMatrix(size, device) for size in layout.sizes]
         self.update = StepSettings.from_config(work)
         self._optimizer = self.update.optimizer
-        self._kept = self._optimizer.slots
-        self._slots = [[ReusableMatrix(size, device) for _ in range(self._kept)] for size in layout.sizes]
+        self._num_slots = self._optimizer.slots
+        self._slots = [[ReusableMatrix(size, device) for _ in range(self._num_slots)] for size in layout.sizes]
         self._deltas = ReusableMatrix(layout.size, device)
 
     def train(
@@ -66,15 +66,17 @@ class LaneKernel:
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients of one lane together for one round, and return their updates."""
+        """Train a group of clients together for one round, and return their updates."""
         rounds = given.get_draw_rounds(round)
         batches = draw(self.work, self.seed, rounds, clients, self.source.counts[clients], given.taken)
         return self.train_on_batches(self.source, batches, params, clients, round, kept, given)
 
     @cached_property
     def draws(self) -> LocalWork:
-        """The training settings, without those that do not affect which examples are drawn."""
-        # This is a cache key. Runs that differ only in these settings share their batches.
+        """The local training settings that determine the mini-batches.
+
+        Runs that agree in these can share their batches.
+        """
         return replace(self.work, lr=0.0, lr_decay=1.0, schedule=None, momentum=0.0, weight_decay=0.0, proximal_mu=0.0)
 
     def train_on_batches(
@@ -89,9 +91,10 @@ class LaneKernel:
         stepper: Stepper | None = None,
         into: npt.NDArray[np.float32] | None = None,
     ) -> LaneResult:
-        """Train on batches that are already drawn. `clients` are the ids by which `source` knows the clients.
+        """Train a group of clients together on mini-batches that are already drawn, and return their updates.
 
-        If `into` (C, d) is given, the updates are written into it. It is on the device, and may be `params` itself.
+        `clients` holds the IDs under which `source` provides their examples. If `out` is given, the updates are written
+        into it. It must be on the training device, and it may be `params` itself.
         """
         steps, order = batches.steps, batches.longest_first
         update, step = self.update.for_round(round, given), (stepper or self.stepper).step
@@ -101,24 +104,24 @@ class LaneKernel:
             shift = (
                 () if given.shift is None else self._split_into_tensors(self._sort_rows_unaligned(given.shift, order))
             )
-            stacked = self._load(params, kept, len(clients), order, shift)
+            stacked = self._load_parameters(params, kept, len(clients), order, shift)
             if given.pace is not None:
                 stacked = replace(stacked, pacing=AdaptiveRates(given.pace, given.rate))
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
             for number, batch in enumerate(self._iterate_steps(source, clients, batches, order, batches.round), 1):
                 count = len(batch.x)
-                here = stacked if count == len(clients) else stacked.take_first(count)  # Finished clients are last.
-                losses[:count].add_(step(here, batch, update.for_step(number)))
+                active = stacked if count == len(clients) else stacked.take_first(count)  # Finished clients are last.
+                losses[:count].add_(step(active, batch, update.for_step(number)))
             rows = self._deltas.get_rows(len(clients)) if into is None else as_tensor(into)
             deltas, slots = self._extract_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
-        back = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
+        original_order = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
             clients=clients,
-            deltas=deltas[back],
-            losses=losses.cpu().numpy()[back] / np.maximum(steps, 1),  # A client without steps reports 0.
+            deltas=deltas[original_order],
+            losses=losses.cpu().numpy()[original_order] / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            kept=None if slots is None else join_optimizer_state(self._optimizer, slots[back], steps, kept),
+            kept=None if slots is None else join_optimizer_state(self._optimizer, slots[original_order], steps, kept),
         )
 
     def _iterate_steps(
@@ -129,7 +132,7 @@ class LaneKernel:
             return feed.iterate_lane_steps(source, clients, batches, self.device, augment)
         return feed.iterate_lane_steps(source, clients[order], batches.select_clients(order), self.device, augment)
 
-    def _load(
+    def _load_parameters(
         self,
         params: Parameters | Tensor,
         kept: npt.NDArray[np.float32] | None,
@@ -137,29 +140,29 @@ class LaneKernel:
         order: Ids | None,
         shift: tuple[Tensor, ...],
     ) -> StackedParameters:
-        """Copy the parameters and optimizer states of `count` clients into the reused buffers, in sorted order."""
+        """Copy the clients' starting parameters and optimizer states into reusable buffers, sorted by `order`."""
         flat = self._sort_rows(params[None] if params.ndim == 1 else params, order)
-        vectors, done = None, None
-        if kept is not None and self._kept:
-            before, steps = split_optimizer_state(kept, self.layout.size, self._kept)
+        vectors, earlier_steps = None, None
+        if kept is not None and self._num_slots:
+            before, steps = split_optimizer_state(kept, self.layout.size, self._num_slots)
             vectors = self._sort_rows(before, order)
             if steps is not None:
-                done = self._sort_rows_unaligned(steps, order)
+                earlier_steps = self._sort_rows_unaligned(steps, order)
         starts, weights, slots = [], [], []
         # `offsets` has one more entry than `sizes`: the total.
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
-            here, shape = slice(first, first + size), self.layout.shapes[k]
-            starts.append(flat[:, here].view(-1, *shape))
-            weights.append(self._weights[k].get_rows(count).copy_(flat[:, here]).view(-1, *shape))
+            columns, shape = slice(first, first + size), self.layout.shapes[k]
+            starts.append(flat[:, columns].view(-1, *shape))
+            weights.append(self._weights[k].get_rows(count).copy_(flat[:, columns]).view(-1, *shape))
             rows = [buffer.get_rows(count) for buffer in self._slots[k]]
             for slot, row in enumerate(rows):
                 # The buffer still holds the values of the previous lane.
-                row.zero_() if vectors is None else row.copy_(vectors[:, slot, here])
+                row.zero_() if vectors is None else row.copy_(vectors[:, slot, columns])
             slots.append(tuple(row.view(-1, *shape) for row in rows))
-        return StackedParameters(tuple(weights), tuple(starts), tuple(slots), done, shift)
+        return StackedParameters(tuple(weights), tuple(starts), tuple(slots), earlier_steps, shift)
 
     def _split_into_tensors(self, flat: Tensor) -> tuple[Tensor, ...]:
-        """Return views of rows (C, d) in the shapes of the parameters."""
+        """Split flat vectors, one row per client, into views with the shapes of the model's parameter tensors."""
         parts = flat.split_with_sizes(self.layout.sizes, dim=1)
         return tuple(part.view(-1, *shape) for part, shape in zip(parts, self.layout.shapes, strict=True))
 
@@ -169,20 +172,23 @@ class LaneKernel:
         return copy_to_tensor(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
     def _sort_rows_unaligned(self, rows: Array, order: Ids | None) -> Tensor:
-        """Return sorted rows as a tensor. No matrix product reads them, so they need no aligned copy."""
+        """Return per-client rows as a read-only tensor, sorted by `order`.
+
+        It may be unaligned, so no matmul may read it.
+        """
         return as_readonly_tensor(rows if order is None else rows[order], self.device)
 
     def _extract_updates(
         self, stacked: StackedParameters, deltas: Tensor
     ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
-        """Return the updates (C, d), and the optimizer's slots (C, slots * d) or None, in sorted order."""
+        """Return each client's update (trained minus starting parameters) and its optimizer's state vectors, if any."""
         parts = torch.split(deltas, list(self.layout.sizes), dim=1)
         for part, weight, start in zip(parts, stacked.weights, stacked.starts, strict=True):
             # A parameter may be a scalar. `start` is (1, ...) if all clients started from the same model.
             torch.sub(weight.unsqueeze(-1).flatten(1), start.unsqueeze(-1).flatten(1), out=part)
-        if not self._kept:
+        if not self._num_slots:
             return as_array(deltas), None
-        kept = torch.cat(
+        slot_vectors = torch.cat(
             [slot.unsqueeze(-1).flatten(1) for slots in zip(*stacked.slots, strict=True) for slot in slots], dim=1
         )
-        return as_array(deltas), as_array(kept)
+        return as_array(deltas), as_array(slot_vectors)

@@ -1,4 +1,4 @@
-"""Read the next batches of lazy data in a background thread while the current batch trains."""
+"""Read the next batches of a lazily loaded dataset in a background thread while the current batch trains."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from fedsim.data.lazy import ExampleError, ExampleReader
 from fedsim.plugins.randomness import generators_in_use
 
 AHEAD = 2
-"""How many steps are read in advance."""
+"""The number of local steps whose batches are read in advance."""
 
 
 def prefetch_batches(read: Callable[[int], Examples], count: int, reader: ExampleReader) -> Iterator[Examples]:
-    """Yield `read(0)`, ..., `read(count - 1)`. The results do not depend on the thread that reads them.
+    """Yield the batches `read(0)` to `read(count - 1)`, and read the next ones in a background thread meanwhile.
 
     A process has only one set of global random generators. If both the model and the dataset are user code, each may
-    draw from them, so they take turns in the calling thread.
+    draw from them. The batches are then read in the calling thread, so that the results stay reproducible.
     """
     pending: deque[Future[Examples]] = deque()
     background = ThreadPoolExecutor(1, "fedsim-prefetch")  # The thread starts with the first task.
@@ -27,10 +27,10 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
         for step in range(count):
             if reader.uses_global_generators and generators_in_use():
                 pending.clear()
-                yield _read_here(read, step)
+                yield _read_in_this_thread(read, step)
                 continue
             # Nothing can overlap with the first step's read.
-            ready = pending.popleft().result() if pending else _read_here(read, step)
+            ready = pending.popleft().result() if pending else _read_in_this_thread(read, step)
             for later in range(step + 1 + len(pending), min(step + 1 + AHEAD, count)):
                 pending.append(background.submit(read, later))
             yield ready
@@ -38,7 +38,7 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
         background.shutdown(wait=False, cancel_futures=True)
 
 
-def _read_here(read: Callable[[int], Examples], step: int) -> Examples:
+def _read_in_this_thread(read: Callable[[int], Examples], step: int) -> Examples:
     try:
         return read(step)
     except ExampleError as error:

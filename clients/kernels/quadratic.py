@@ -1,4 +1,7 @@
-"""The `quadratic` kernel: local training on f_i(w) = curvature_i / 2 ||w - c_i||^2 with closed-form gradients."""
+"""Local training on the quadratic toy problem, whose gradients have a closed form.
+
+Client i minimizes f_i(w) = curvature_i / 2 ||w - c_i||^2, where c_i is its center.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,11 @@ Matrix = npt.NDArray[np.float64]
 
 
 class QuadraticKernel:
-    """Trains all clients of a lane at once, with the gradient curvature_i (w - c_i) + noise z, z ~ N(0, I).
+    """Trains several clients at once on the quadratic toy problem, with exact gradients plus optional Gaussian noise.
 
-    z is seeded by (seed, round, client, step). The arithmetic is float64, and the update is rounded to float32 once, so
-    small examples with halves and quarters are exact. Every client has one example, so an epoch is one step.
+    The gradient at w is curvature * (w - center) + noise * z, where z ~ N(0, I) is seeded by (seed, round, client,
+    step). The arithmetic is float64, and the update is rounded to float32 once, so small examples with halves and
+    quarters are exact. Every client has one example, so an epoch is one step.
     """
 
     name = "quadratic"
@@ -42,32 +46,32 @@ class QuadraticKernel:
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients of a lane for one round with exact gradients, and return their updates."""
+        """Train a group of clients on their quadratic objectives for one round, and return their updates."""
         update = self._update.for_round(round, given)
         work = update.work
         centers, curvature = self._data.centers[clients], self._data.curvature[clients, None]
         start = np.broadcast_to(params.astype(np.float64), centers.shape)
         local = start.copy()
-        slots, done = np.zeros((len(clients), update.optimizer.slots, local.shape[1])), None
+        slots, earlier_steps = np.zeros((len(clients), update.optimizer.slots, local.shape[1])), None
         if kept is not None and update.optimizer.slots:
-            before, done = split_optimizer_state(kept, local.shape[1], update.optimizer.slots)
+            before, earlier_steps = split_optimizer_state(kept, local.shape[1], update.optimizer.slots)
             slots[:] = before
         pacing = None if given.pace is None else AdaptiveRates(given.pace, given.rate)
         losses = np.zeros(len(clients))
         steps = work.local_steps or work.epochs or 1
         key = rng.digest_rounds(self._seed, "noise", given.get_draw_rounds(round))
         for step in range(steps):
-            away = local - centers  # (C, d)
-            losses += 0.5 * curvature[:, 0] * (away * away).sum(axis=1)
-            gradient = curvature * away
+            offset = local - centers  # (C, d)
+            losses += 0.5 * curvature[:, 0] * (offset * offset).sum(axis=1)
+            gradient = curvature * offset
             noise = self._data.noise * _draw_normals(key, clients, step, centers.shape[1]) if self._data.noise else None
             if given.on_step is not None:
-                at = partial(_compute_gradient, centers, curvature, noise)
-                found = given.on_step(
-                    LocalStep(np.arange(len(clients)), local.copy(), update.for_step(step + 1).rate, at)
+                compute_gradient = partial(_compute_gradient, centers, curvature, noise)
+                hook_gradient = given.on_step(
+                    LocalStep(np.arange(len(clients)), local.copy(), update.for_step(step + 1).rate, compute_gradient)
                 )
-                if found is not None:
-                    gradient, noise = np.array(found, np.float64), None
+                if hook_gradient is not None:
+                    gradient, noise = np.array(hook_gradient, np.float64), None
             if update.heavy_ball:
                 # For all other steps, `StackedParameters.apply` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
@@ -75,16 +79,16 @@ class QuadraticKernel:
                 gradient += noise
             if given.shift is not None:
                 gradient += given.shift + given.decay * local if given.decay else given.shift
-            _apply_step(update.for_step(step + 1), local, start, slots, done, gradient, pacing)
-        taken = np.full(len(clients), steps, np.int64)
+            _apply_step(update.for_step(step + 1), local, start, slots, earlier_steps, gradient, pacing)
+        step_counts = np.full(len(clients), steps, np.int64)
         return LaneResult(
             clients=clients,
             deltas=(local - start).astype(np.float32),
             losses=losses / steps,
-            steps=taken,
-            examples=taken,
+            steps=step_counts,
+            examples=step_counts,
             kept=join_optimizer_state(
-                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), taken, kept
+                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), step_counts, kept
             ),
         )
 
@@ -99,11 +103,11 @@ def _apply_step(
     local: Matrix,
     start: Matrix,
     slots: Matrix,
-    done: npt.NDArray[np.float64] | None,
+    earlier_steps: npt.NDArray[np.float64] | None,
     gradient: Matrix,
     pacing: AdaptiveRates | None,
 ) -> None:
-    """Take one step in place: local, start and gradient are (C, d), slots (C, S, d)."""
+    """Take one optimizer step on the clients' parameters `local`, in place. All arrays have one row per client."""
     if update.heavy_ball:
         if update.optimizer.slots:
             gradient = slots[:, 0] = update.work.momentum * slots[:, 0] + gradient
@@ -114,14 +118,14 @@ def _apply_step(
         (torch.from_numpy(local),),
         (torch.from_numpy(np.array(start)),),  # A copy, because torch warns about read-only arrays.
         (vectors,),
-        None if done is None else torch.from_numpy(done),
+        None if earlier_steps is None else torch.from_numpy(earlier_steps),
         pacing=pacing,
     )
     stacked.apply(update, [torch.from_numpy(gradient)])
 
 
 def _draw_normals(key: rng.Key, clients: Ids, step: int, size: int) -> Matrix:
-    """Return standard normal numbers (C, size), keyed by (client, step, coordinate), by the Box-Muller transform."""
+    """Return `size` standard normal numbers per client for one local step, by the Box-Muller transform."""
     coordinates = np.arange(size)[None, :]
     radius = rng.uniforms(key, clients[:, None], step, coordinates, 0)
     angle = rng.uniforms(key, clients[:, None], step, coordinates, 1)

@@ -1,8 +1,8 @@
-"""Check the chosen kernel against a plain `torch.optim` loop before training, and fall back if they disagree.
+"""Before training, check that the chosen fast implementation (kernel) agrees with a plain `torch.optim` loop.
 
-The check runs for custom models and custom losses. It trains on one batch of real examples with SGD and weight decay,
-whatever optimizer the scenario names: the kernels differ in how they call the module, and not in the optimizer's
-arithmetic. Adam would also magnify the rounding errors of gradients near zero.
+If it does not, a slower kernel is used. The check runs for custom models and custom losses. It trains on one batch of
+real examples with SGD and weight decay, regardless of the scenario's optimizer. The kernels differ only in how they
+call the module, and Adam would magnify the rounding errors of gradients near zero.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from fedsim.task import Loss
 log = logging.getLogger(__name__)
 
 _ROUND = 1
-_STEP = 0.05
+_RELATIVE_STEP_SIZE = 0.05
 """The length of the first step, as a fraction of the norm of the weights."""
-_SHRINK = 0.002
+_DECAY_PER_STEP = 0.002
 """The fraction by which weight decay shrinks the weights in each step."""
 _TOLERANCE = 1e-2
 """The relative error that is allowed in each tensor's update. Rounding can flip a ReLU, so this is not tight."""
@@ -45,15 +45,17 @@ _ROUNDING = 1e-5
 
 @dataclass(frozen=True)
 class KernelCheck:
-    """Compares kernels with the reference loop. The module is unchanged afterwards.
+    """Compares an implementation of local training (a kernel) with a plain `torch.optim` loop on one batch.
+
+    The module is unchanged afterward.
 
     Attributes
     ----------
     module, loss : the model on its device, and the training loss.
-    held : the module's buffers, or None if it has none.
+    module_buffers : the module's buffers, or None if it has none.
     x, y : one batch of examples on the module's device.
-    seed : the seed with which `make` builds kernels.
-    make : builds the chosen kernel for some data and training settings.
+    seed : the seed that the kernels use.
+    build_kernel : builds a chosen kernel for some data and training settings.
     """
 
     module: nn.Module
@@ -65,7 +67,7 @@ class KernelCheck:
     make: Callable[[KernelChoice, ClientData, LocalWork], Kernel]
 
     def confirm_choice(self, choice: KernelChoice) -> KernelChoice:
-        """Return `choice` if its kernel agrees with the reference loop, and otherwise the first fallback that does."""
+        """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
         problem = self.find_disagreement(choice)
         if problem is None:
             return choice
@@ -73,14 +75,17 @@ class KernelCheck:
             if self.find_disagreement(fallback) is None:
                 return fallback
         log.warning(
-            "no kernel agrees with a plain torch.optim loop on one batch (%s). The model or the loss may depend on "
-            "state outside the module's parameters and buffers, so results may not be reproducible.",
+            "fedsim's local training does not match a plain torch.optim loop on a test batch (%s), so results may not "
+            "be reproducible. Check whether the model or the loss keeps state outside its parameters and buffers.",
             problem,
         )
         return next(_list_fallback_kernels(choice, problem))
 
     def find_disagreement(self, choice: KernelChoice) -> str | None:
-        """Return how a kernel differs from the reference loop, or None if it agrees."""
+        """Describe how a training kernel's update differs from that of a plain PyTorch loop.
+
+        Return None if they agree.
+        """
         # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
         # the forward pass sees the first step through another view of the weights.
         batched = not choice.is_sequential
@@ -91,12 +96,12 @@ class KernelCheck:
             lr = self._choose_learning_rate()
             if lr is None:
                 return None
-            work = LocalWork(batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_SHRINK / lr)
+            work = LocalWork(batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_DECAY_PER_STEP / lr)
             expected = [self._compute_reference_update(work, client, count) for client, count in enumerate(counts)]
             if not all(update.isfinite().all() for update in expected):
                 return None
             try:
-                actual = self._train(choice, work, counts)
+                actual = self._train_with_kernel(choice, work, counts)
             except Exception as error:
                 if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
                     raise
@@ -105,13 +110,13 @@ class KernelCheck:
         return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
 
     def _choose_learning_rate(self) -> float | None:
-        """Return a rate that suits the scale of the model, or None if the gradient is zero or not finite."""
+        """Return a learning rate that moves the weights by 5% of their norm, or None if no such rate exists."""
         weights = list_trainable(self.module)
         with restoring_module(self.module):
             size = _compute_norm(weights)
             self._run_backward(0, 1, len(self.x))
-            slope = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
-        return _STEP * size / slope if isfinite(slope) and slope > 0 else None
+            gradient_norm = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
+        return _RELATIVE_STEP_SIZE * size / gradient_norm if isfinite(gradient_norm) and gradient_norm > 0 else None
 
     def _run_backward(self, client: int, step: int, count: int) -> None:
         self.module.zero_grad()
@@ -119,7 +124,7 @@ class KernelCheck:
         self.loss.mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
 
     def _compute_reference_update(self, work: LocalWork, client: int, count: int) -> Tensor:
-        """Return the update (d,) that a plain training loop makes on the first `count` examples."""
+        """Return the flat update that a plain PyTorch training loop computes on the first `count` examples."""
         weights = list_trainable(self.module)
         with restoring_module(self.module):
             start = _flatten_tensors(weights)
@@ -143,8 +148,11 @@ class KernelCheck:
                     )
             return _flatten_tensors(weights) - start
 
-    def _train(self, choice: KernelChoice, work: LocalWork, counts: list[int]) -> Tensor:
-        """Return the updates (C, d) that a kernel makes for clients that hold the first `counts` examples."""
+    def _train_with_kernel(self, choice: KernelChoice, work: LocalWork, counts: list[int]) -> Tensor:
+        """Train test clients with the chosen kernel, and return their updates.
+
+        Client i has the first `counts[i]` examples.
+        """
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
         params = _flatten_tensors(list_trainable(self.module))
@@ -155,19 +163,19 @@ class KernelCheck:
             return torch.from_numpy(np.asarray(result.deltas))
 
     def _find_first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
-        """Return the name of the first parameter whose two updates differ by more than rounding."""
+        """Return the name of the first parameter in which two flat updates differ by more than rounding, or None."""
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
-        sizes, whole = [weight.numel() for _, weight in named], _compute_norm([expected])
+        sizes, update_norm = [weight.numel() for _, weight in named], _compute_norm([expected])
         parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
         for (name, weight), got, wanted in parts:
-            allowed = _TOLERANCE * _compute_norm([wanted]) + _ROUNDING * (_compute_norm([weight]) + whole)
+            allowed = _TOLERANCE * _compute_norm([wanted]) + _ROUNDING * (_compute_norm([weight]) + update_norm)
             if not _compute_norm([got - wanted]) <= allowed:  # NaN is a difference too.
                 return name
         return None
 
 
 def _list_fallback_kernels(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:
-    """Yield the slower and more general kernels, in the order in which to try them."""
+    """Yield slower but more general implementations of local training, in the order in which to try them."""
     sequential = KernelChoice("sequential", 1, reason)
     if choice.kernel != "sequential":
         yield sequential

@@ -1,4 +1,4 @@
-"""The `sequential` kernel: trains one client at a time with an `nn.Module` and autograd."""
+"""The simplest implementation of local training: one client at a time, with an `nn.Module` and autograd."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ def step_key(seed: int, round: int, client: int, step: int) -> int:
 
 
 class SequentialKernel:
-    """Trains clients one at a time. It supports any model and any device.
+    """Trains clients one at a time with autograd. It supports any model and any device.
 
     Parameters
     ----------
-    held : the module's buffers.
-    own : whether the module or the loss is user code. Its random draws are then seeded with `step_key`.
-    few : the layers to put into evaluation mode for a batch of one example.
-    backward : compute gradients with `loss.backward()` instead of `torch.autograd.grad`. Reentrant checkpointing and
-        hooks that edit `.grad` need this.
+    module_buffers : reads and writes the module's buffers.
+    is_custom : whether the module or the loss is user code. Its random draws are then seeded for each local step.
+    running_stats_layers : the normalization layers to put into eval mode for a batch of one example.
+    uses_backward : compute gradients with `loss.backward()` instead of `torch.autograd.grad`. Reentrant checkpointing
+        and hooks that edit `.grad` need this.
     """
 
     name = "sequential"
@@ -67,9 +67,14 @@ class SequentialKernel:
     ) -> None:
         self._module = module.to(device)
         self._weights = list_trainable(self._module)
-        self._memory = [weight.detach() for weight in self._weights]
+        self._weight_storage = [weight.detach() for weight in self._weights]
         self._views = self._get_parameter_views()
-        self._held, self._own, self._few, self._backward = held, own, few, backward
+        self._module_buffers, self._is_custom, self._running_stats_layers, self._uses_backward = (
+            held,
+            own,
+            few,
+            backward,
+        )
         self._loss, self._layout = loss, layout
         self._source, self._work, self._seed, self._device = create_source(data, device), work, seed, device
         self._deltas = ReusableMatrix(layout.size, device)
@@ -90,33 +95,39 @@ class SequentialKernel:
         batches = draw(self._work, self._seed, rounds, clients, self._source.counts[clients], given.taken)
         steps, update, size = batches.steps, self._update.for_round(round, given), self._layout.size
         deltas, slots = self._deltas.get_rows(len(clients)), self._slots.get_rows(len(clients))
-        done = self._load_optimizer_state(slots, kept)
+        earlier_steps = self._load_optimizer_state(slots, kept)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
         # No matrix product reads the starting weights, so they need no aligned copy.
         starts = [] if params.ndim > 1 else self._split_into_tensors(as_readonly_tensor(params[:size], self._device))
-        buffers = None if self._held is None else torch.empty((len(clients), self._held.size), device=self._device)
-        with generators.restoring_generators(self._device) if self._own else nullcontext():
-            for place in range(len(clients)):
+        buffers = (
+            None
+            if self._module_buffers is None
+            else torch.empty((len(clients), self._module_buffers.size), device=self._device)
+        )
+        with generators.restoring_generators(self._device) if self._is_custom else nullcontext():
+            for row in range(len(clients)):
                 if params.ndim > 1:
-                    starts = self._split_into_tensors(copy_to_tensor(params[place, :size], self._device))
-                if self._held is not None:
-                    self._held.load(
-                        copy_to_tensor((params if params.ndim == 1 else params[place])[size:], self._device)
+                    starts = self._split_into_tensors(copy_to_tensor(params[row, :size], self._device))
+                if self._module_buffers is not None:
+                    self._module_buffers.load(
+                        copy_to_tensor((params if params.ndim == 1 else params[row])[size:], self._device)
                     )
-                stacked = self._stack(starts, slots[place], None if done is None else done[place : place + 1])
+                stacked = self._load_client_weights(
+                    starts, slots[row], None if earlier_steps is None else earlier_steps[row : row + 1]
+                )
                 if given.shift is not None:
-                    shift = self._split_into_tensors(copy_to_tensor(given.shift[place], self._device))
+                    shift = self._split_into_tensors(copy_to_tensor(given.shift[row], self._device))
                     stacked = replace(stacked, shift=tuple(part.unsqueeze(0) for part in shift))
                 if given.pace is not None:
                     stacked = replace(stacked, pacing=AdaptiveRates(given.pace, given.rate))
-                losses[place] = self._train_one(stacked, clients, batches, place, update, batches.round, given.on_step)
+                losses[row] = self._train_client(stacked, clients, batches, row, update, batches.round, given.on_step)
                 with torch.no_grad():
                     for weight, start, delta in zip(
-                        self._weights, starts, self._split_into_tensors(deltas[place]), strict=True
+                        self._weights, starts, self._split_into_tensors(deltas[row]), strict=True
                     ):
                         torch.sub(weight, start, out=delta)
-                if buffers is not None and self._held is not None:
-                    buffers[place] = self._held.read()
+                if buffers is not None and self._module_buffers is not None:
+                    buffers[row] = self._module_buffers.read()
         return LaneResult(
             clients=clients,
             deltas=as_array(deltas),
@@ -132,19 +143,23 @@ class SequentialKernel:
         if kept is None or not self._optimizer.slots:
             slots.zero_()
             return None
-        vectors, done = split_optimizer_state(kept, self._layout.size, self._optimizer.slots)
+        vectors, earlier_steps = split_optimizer_state(kept, self._layout.size, self._optimizer.slots)
         slots.copy_(copy_to_tensor(vectors.reshape(len(vectors), -1), self._device))
-        return None if done is None else as_readonly_tensor(done, self._device)
+        return None if earlier_steps is None else as_readonly_tensor(earlier_steps, self._device)
 
     def _get_parameter_views(self) -> tuple[Tensor, ...]:
-        """Return views (1, ...) of the memory that the module's parameters use now."""
+        """Return a view of each of the module's parameters, with a leading client axis of length 1."""
         return tuple(weight.detach().unsqueeze(0) for weight in self._weights)
 
-    def _stack(self, starts: list[Tensor], slots: Tensor, done: Tensor | None) -> StackedParameters:
+    def _load_client_weights(
+        self, starts: list[Tensor], slots: Tensor, earlier_steps: Tensor | None
+    ) -> StackedParameters:
         """Load a client's starting weights into the module, and return them with a leading client axis of length 1."""
         with torch.no_grad():
-            for weight, memory, start in zip(self._weights, self._memory, starts, strict=True):
-                if self._own:  # The previous client must not decide where a parameter is stored, or with which strides.
+            for weight, memory, start in zip(self._weights, self._weight_storage, starts, strict=True):
+                if (
+                    self._is_custom
+                ):  # The previous client must not decide where a parameter is stored, or with which strides.
                     weight.data = memory
                 weight.copy_(start)
         vectors = [self._split_into_tensors(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
@@ -152,27 +167,27 @@ class SequentialKernel:
             self._views,
             tuple(start.unsqueeze(0) for start in starts),
             tuple(tuple(vector[k].unsqueeze(0) for vector in vectors) for k in range(len(starts))),
-            done,
+            earlier_steps,
         )
 
-    def _train_one(
+    def _train_client(
         self,
         stacked: StackedParameters,
         clients: Ids,
         batches: Batches,
-        place: int,
+        row: int,
         update: StepSettings,
         round: int,
         hook: StepHook | None = None,
     ) -> Tensor:
-        """Train the client in row `place`, whose weights are loaded, and return the sum of its steps' losses."""
+        """Run all local steps of one client, whose weights are already loaded, and return the sum of the losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
         augment = RoundAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
-        examples = feed.iterate_client_batches(self._source, clients[place : place + 1], batches, place, augment)
+        examples = feed.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
         for number, (x, y) in enumerate(examples, 1):
-            key = step_key(self._seed, round, int(clients[place]), number) if self._own else 0
+            key = step_key(self._seed, round, int(clients[row]), number) if self._is_custom else 0
             if hook is not None:
-                loss = self._call_hook(hook, place, stacked, update.for_step(number), x, y, key)
+                loss = self._call_step_hook(hook, row, stacked, update.for_step(number), x, y, key)
                 if loss is not None:
                     total += loss[0]
                     continue
@@ -183,55 +198,67 @@ class SequentialKernel:
     def _step(
         self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
-        """Take one step on a batch. Return the stack with the parameters' current memory, and the batch's mean loss."""
-        loss, found = self._compute_seeded_gradients(x, y, key)
-        if self._own:
+        """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
+        loss, raw_gradients = self._compute_seeded_gradients(x, y, key)
+        if self._is_custom:
             # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
             stacked = replace(stacked, weights=self._get_parameter_views())
         with torch.no_grad():
-            unused = {k for k, gradient in enumerate(found) if gradient is None}
+            unused = {k for k, gradient in enumerate(raw_gradients) if gradient is None}
             gradients = [
                 torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
-                for weight, gradient in zip(stacked.weights, found, strict=True)
+                for weight, gradient in zip(stacked.weights, raw_gradients, strict=True)
             ]
-            stacked.apply(update, make_writable(gradients) if self._own else gradients, unused)
+            stacked.apply(update, make_writable(gradients) if self._is_custom else gradients, unused)
         return stacked, loss
 
-    def _call_hook(
+    def _call_step_hook(
         self,
         hook: StepHook,
-        place: int,
+        row: int,
         stacked: StackedParameters,
         update: StepSettings,
         x: Tensor,
         y: Tensor,
         key: int,
     ) -> Tensor | None:
-        """Call the `on_step` hook before a local step. The buffers change only if the hook supplies the gradients."""
+        """Call the `on_step` hook before a local step. If it supplies gradients, take the step and return the loss.
+
+        Otherwise, restore the module's buffers and return None.
+        """
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, list[Tensor]]:
             for weight, point in zip(self._weights, points, strict=True):
                 weight.data = point[0]
             try:
-                loss, found = self._compute_seeded_gradients(x.clone(), y, key)  # A custom module may modify its input.
+                loss, raw_gradients = self._compute_seeded_gradients(
+                    x.clone(), y, key
+                )  # A custom module may modify its input.
             finally:
                 for weight, view in zip(self._weights, stacked.weights, strict=True):
                     weight.data = view[0]
-            gradients = zip(points, found, strict=True)
-            return loss[None], [torch.zeros_like(at) if one is None else one.to_dense()[None] for at, one in gradients]
+            gradients = zip(points, raw_gradients, strict=True)
+            return loss[None], [
+                torch.zeros_like(at) if gradient is None else gradient.to_dense()[None] for at, gradient in gradients
+            ]
 
-        buffers = None if self._held is None else self._held.read()
-        loss = call_hook(hook, np.array([place]), stacked, update, differentiate)
-        if loss is None and self._held is not None and buffers is not None:
-            self._held.load(buffers)
+        buffers = None if self._module_buffers is None else self._module_buffers.read()
+        loss = call_hook(hook, np.array([row]), stacked, update, differentiate)
+        if loss is None and self._module_buffers is not None and buffers is not None:
+            self._module_buffers.load(buffers)
         return loss
 
     def _compute_seeded_gradients(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return the loss and gradients of a step, with the random draws of a custom module seeded by `key`."""
-        if self._own:
+        """Return a batch's loss and gradients.
+
+        `key` seeds the random draws of a custom model, such as dropout masks.
+        """
+        if self._is_custom:
             generators.seed_from_key(key, self._device)
         size = self._work.batch_size
-        if not self._own:  # The batches of a custom module are not split further, because its examples may interact.
+        if (
+            not self._is_custom
+        ):  # The batches of a custom module are not split further, because its examples may interact.
             size = min(size, AT_ONCE)
         return (
             self._compute_gradients(x, y)
@@ -242,18 +269,23 @@ class SequentialKernel:
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return a batch's mean loss times `share`, and its gradients. A custom module's unused parameters get None."""
-        with evaluation_mode(self._few if len(x) == 1 else ()):
+        """Return a batch's mean loss and its gradients, both multiplied by `share` if it is given.
+
+        The gradient is None for a parameter that a custom model does not use.
+        """
+        with evaluation_mode(self._running_stats_layers if len(x) == 1 else ()):
             loss = self._loss.mean(compute_output(self._module, x, self._work.precision), y)
             loss = loss if share is None else loss * share
-            if self._backward:
+            if self._uses_backward:
                 self._module.zero_grad()
                 loss.backward()  # type: ignore[no-untyped-call]
                 return loss.detach().float(), [weight.grad for weight in self._weights]
-            found = torch.autograd.grad(loss, self._weights, allow_unused=True, materialize_grads=not self._own)
-        return loss.detach().float(), found
+            raw_gradients = torch.autograd.grad(
+                loss, self._weights, allow_unused=True, materialize_grads=not self._is_custom
+            )
+        return loss.detach().float(), raw_gradients
 
     def _split_into_tensors(self, flat: Tensor) -> list[Tensor]:
-        """Return views of a flat vector (d,) in the shapes of the parameters."""
+        """Split a flat vector into views with the shapes of the model's parameter tensors."""
         parts = torch.split(flat, list(self._layout.sizes))
         return [part.view(shape) for part, shape in zip(parts, self._layout.shapes, strict=True)]

@@ -1,4 +1,4 @@
-"""The parameters of a lane's clients, stacked along a leading axis, and the optimizer step that updates them."""
+"""The parameters of several clients, stacked along a leading axis, and the optimizer step that updates them."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from fedsim.optimizers.pacing import AdaptiveRates, flatten_to_rows, scale_steps
 
 @dataclass(frozen=True)
 class StackedParameters:
-    """The parameters of A clients, tensor by tensor: entry k of each tuple has shape (A, *shapes[k]).
+    """The model parameters and optimizer states of several clients, each tensor with a leading client axis.
+
+    Each tuple has one entry per parameter tensor of the model.
 
     Attributes
     ----------
-    weights : updated in place by each step.
-    starts : the weights at the start of the round; (1, *shapes[k]) when all clients start from the same model.
-    slots : the optimizer's state, updated in place. Entry k holds the tensors of parameter k, none for plain SGD.
-    done : (A,) float64, the optimizer steps that each client took in earlier rounds; None for a new optimizer.
-    shift : added to every gradient before clipping; empty if there is no correction.
-    pacing : adapts each client's learning rate to its gradients; None if all clients use the round's rate.
-    skipped : for each parameter index, the steps of this round in which the parameter had no gradient.
+    weights : the current parameters, which each step updates in place.
+    starts : the parameters at the start of the round. They have one row if all clients start from the same model.
+    slots : the optimizer's state tensors for each parameter, such as momentum. Plain SGD has none.
+    earlier_steps : the number of optimizer steps that each client took in earlier rounds. None for a new optimizer.
+    shift : a drift correction that is added to every gradient before clipping. It is empty without a correction.
+    adaptive_rates : adapts each client's learning rate to its gradients. None if all clients use the round's rate.
+    skipped_steps : for each parameter index, the number of steps of this round in which the parameter had no gradient.
     """
 
     weights: tuple[Tensor, ...]
@@ -40,7 +42,7 @@ class StackedParameters:
     skipped: Counter[int] = field(default_factory=Counter)
 
     def take_first(self, count: int) -> StackedParameters:
-        """Return views of the first `count` clients."""
+        """Return views of the parameters and optimizer states of only the first `count` clients."""
         return StackedParameters(
             tuple(weight[:count] for weight in self.weights),
             self.starts if len(self.starts[0]) == 1 else tuple(start[:count] for start in self.starts),
@@ -52,11 +54,12 @@ class StackedParameters:
         )
 
     def apply(self, update: StepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
-        """Take one step in place. The gradients (A, *shapes[k]) are overwritten.
+        """Take one optimizer step for all clients, in place. The gradients are overwritten.
 
-        `unused` holds the indices of the parameters that the loss does not depend on; their gradients are zero. As in
+        `unused` holds the indices of the parameters that the loss does not depend on. Their gradients are zero. As in
         `torch.optim`, the step skips these parameters: no weight decay, no momentum, and no change to the optimizer's
-        state. A proximal term or a shift has a gradient for every parameter, so then only weight decay is skipped.
+        state. A proximal term or a drift correction gives every parameter a gradient, so then only weight decay is
+        skipped.
         """
         if update.plain and not self.shift:
             for weight, gradient in zip(self.weights, gradients, strict=True):
@@ -67,7 +70,7 @@ class StackedParameters:
             gradients = [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
         if update.frozen and (self.pacing is not None or update.work.clip_norm is not None):
             # Both read the gradients of all tensors.
-            gradients = [torch.zeros_like(one) if k in update.frozen else one for k, one in enumerate(gradients)]
+            gradients = [torch.zeros_like(g) if k in update.frozen else g for k, g in enumerate(gradients)]
         if self.pacing is not None:
             # Read the gradients before `apply` overwrites them, then rescale the common step for each client.
             factor, before = self.pacing.compute_factors(gradients), [weight.clone() for weight in self.weights]
@@ -108,7 +111,7 @@ class StackedParameters:
                 gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
 
     def _get_step_count(self, number: int, weight: Tensor) -> float | Tensor:
-        """Return the optimizer's step count: a number, or (A, 1, ...) if clients bring counts from earlier rounds."""
+        """Return the optimizer's total step count: one number, or one per client if earlier rounds count too."""
         return number if self.done is None else (self.done + number).view(-1, *[1] * (weight.ndim - 1))
 
 
@@ -118,21 +121,21 @@ def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
     Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
     """
     seen: set[int] = set()
-    found = []
+    writable = []
     for gradient in gradients:
         copy = False
         if gradient.layout == torch.strided:
             address = gradient.untyped_storage().data_ptr()
             copy = address in seen or 0 in gradient.stride()
             seen.add(address)
-        found.append(gradient.clone() if copy else gradient)
-    return found
+        writable.append(gradient.clone() if copy else gradient)
+    return writable
 
 
 def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
-    """Clip each client's gradients to the norm `most`, where the norm is over all of the client's tensors.
+    """Clip each client's gradients to `max_norm`, where the norm is taken over all of the client's tensors.
 
-    As in PyTorch, the gradients are multiplied by min(1, most / (norm + 1e-6)).
+    As in PyTorch, the gradients are multiplied by min(1, max_norm / (norm + 1e-6)).
 
     >>> first, second = clip_gradients([torch.tensor([[3.0], [0.3]]), torch.tensor([[4.0], [0.4]])], 1.0)
     >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
@@ -144,21 +147,24 @@ def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
 
 
 def split_optimizer_state(
-    kept: npt.NDArray[np.float32], size: int, slots: int
+    state: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
-    """Split stored optimizer states into state vectors (C, slots, size) and, if present, step counts (C,)."""
-    vectors = kept[:, : slots * size].reshape(len(kept), slots, size)
-    return vectors, kept[:, -1].astype(np.float64) if kept.shape[1] > slots * size else None
+    """Split the clients' flat optimizer states into state vectors (clients, slots, size) and step counts, if any."""
+    vectors = state[:, : slots * size].reshape(len(state), slots, size)
+    return vectors, state[:, -1].astype(np.float64) if state.shape[1] > slots * size else None
 
 
 def join_optimizer_state(
     optimizer: Optimizer,
     slots: npt.NDArray[np.float32],
     steps: npt.NDArray[np.int64],
-    before: npt.NDArray[np.float32] | None,
+    previous_state: npt.NDArray[np.float32] | None,
 ) -> npt.NDArray[np.float32] | None:
-    """Return the optimizer states to store: the slots (C, slots * d), then the step count if the optimizer uses it."""
+    """Return one flat optimizer state per client: its state vectors, then its step count if the optimizer uses it.
+
+    Return None if the optimizer has no state.
+    """
     if not optimizer.slots or not optimizer.counts:
         return slots if optimizer.slots else None
-    done = steps if before is None else before[:, -1] + steps
-    return np.concatenate([slots, done[:, None].astype(np.float32)], axis=1)
+    total_steps = steps if previous_state is None else previous_state[:, -1] + steps
+    return np.concatenate([slots, total_steps[:, None].astype(np.float32)], axis=1)

@@ -1,4 +1,7 @@
-"""Call a user's `on_step` hook before each local step, and let it compute gradients on the step's batches."""
+"""Call an `on_step` hook before each local step.
+
+The hook may compute gradients on the step's batches and replace them.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,16 @@ from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
 
 Differentiate = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]]]
-"""Returns the losses (A,) and the gradients of one step's batches, at parameters that are given tensor by tensor."""
+"""A function that returns each client's loss and gradients on one step's batches, at the given parameter tensors."""
 
 
 def call_hook(
     hook: StepHook, rows: Ids, stacked: StackedParameters, update: StepSettings, differentiate: Differentiate
 ) -> Tensor | None:
-    """Call the hook for the A clients in `rows` of a lane.
+    """Call an `on_step` hook before a local step of several clients, and apply the gradients that it returns.
 
-    If the hook returns gradients, take the step with them and return the losses (A,) of the hook's first gradient.
-    Otherwise return None; the kernel then takes its usual step.
+    If the hook returns gradients, take the step with them, and return each client's loss at the first point where the
+    hook computed a gradient. Otherwise return None, and the caller takes its usual step.
     """
     losses: list[Tensor] = []
 
@@ -42,35 +45,35 @@ def call_hook(
         losses.append(loss)
         return _flatten(gradients)
 
-    found = hook(LocalStep(rows, _flatten(stacked.weights), update.rate, compute_gradient))
-    if found is None:
+    replacement = hook(LocalStep(rows, _flatten(stacked.weights), update.rate, compute_gradient))
+    if replacement is None:
         return None
     with torch.no_grad():
-        stacked.apply(update, split(found))
+        stacked.apply(update, split(replacement))
     return losses[0] if losses else differentiate(tuple(weight.clone() for weight in stacked.weights))[0]
 
 
 def _flatten(tensors: Sequence[Tensor]) -> Rows:
-    """Join stacked tensors (A, ...) into new rows (A, d)."""
+    """Concatenate tensors that have a leading client axis into one flat vector per client."""
     return as_array(torch.cat([tensor.detach().to_dense().reshape(len(tensor), -1) for tensor in tensors], dim=1))
 
 
 @dataclass(frozen=True)
 class _GradientRecorder(StackedParameters):
-    """Stacked parameters that record the gradients of a step instead of taking it."""
+    """A stand-in for the clients' parameters that records the gradients of a step instead of applying them."""
 
     gradients: list[Tensor] = field(default_factory=list)
 
     def apply(self, update: StepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object) -> None:
-        """Record the gradients."""
+        """Record the gradients without changing any parameter."""
         self.gradients.extend(gradients)
 
 
 @dataclass(frozen=True)
 class HookedStep:
-    """Wraps a batched kernel so that the `on_step` hook runs before each step.
+    """Wraps the step function of batched training so that an `on_step` hook runs before each local step.
 
-    The kernel sorts the clients. `order` holds each sorted client's original row in the lane.
+    Batched training sorts the clients. `order` holds the original position of each sorted client.
     """
 
     usual: Callable[[StackedParameters, Step, StepSettings], Tensor]
@@ -78,7 +81,7 @@ class HookedStep:
     order: Ids
 
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
-        """Call the hook and take one step. Return each client's batch loss before the step."""
+        """Call the `on_step` hook and take one local step. Return each client's batch loss before the step."""
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, Sequence[Tensor]]:
             recorder = _GradientRecorder(points, stacked.starts, stacked.slots)

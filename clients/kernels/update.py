@@ -24,19 +24,20 @@ from fedsim.optimizers.sgd import Sgd
 
 @dataclass(frozen=True)
 class StepSettings:
-    """The settings of one local step, apart from the gradient.
+    """The optimizer settings of one local training step, such as its learning rate.
 
     Attributes
     ----------
-    number : the number of the step within its round, starting at 1.
+    step_number : the number of the step within its round, starting at 1.
     rate : the step's learning rate.
-    heavy_ball : whether the step is v <- momentum v + g; w <- w - lr v, with one rate for all clients and no clipping.
-    plain : whether the step is exactly w <- w - lr g.
-    alike : whether all steps of a round have the same settings.
-    steady : whether all rounds have the same settings.
-    factor : the strategy's multiplier for the round's learning rates.
-    frozen, private : the indices of the tensors that do not train, and of those without a proximal term.
-    decay : the coefficient of w in the shift of the gradients; see `Given.decay`.
+    is_heavy_ball : whether the step is SGD with ordinary or no momentum, one rate for all clients and no clipping.
+    is_plain_sgd : whether the step is exactly weights -= rate * gradient.
+    is_same_each_step : whether all steps of a round have the same settings.
+    is_same_each_round : whether all rounds have the same settings.
+    rate_factor : the strategy's multiplier for the round's learning rates.
+    frozen : the indices of the tensors that do not train.
+    private : the indices of the tensors that stay on the client, to which no proximal term applies.
+    decay : this multiple of the weights is added to each gradient together with a drift correction.
     """
 
     work: LocalWork
@@ -55,7 +56,7 @@ class StepSettings:
 
     @classmethod
     def from_config(cls, work: LocalWork) -> StepSettings:
-        """Return the settings of the first local step of the first round."""
+        """Return the optimizer settings for the first local step of round 1, given the scenario's `client` section."""
         optimizer = chosen(work)
         sgd = isinstance(optimizer, Sgd) and not optimizer.nesterov
         heavy_ball = sgd and work.clip_norm is None
@@ -64,23 +65,23 @@ class StepSettings:
         return cls(work, optimizer, 1, 1, work.rate(1), heavy_ball, plain, alike, work.constant_rate)
 
     def for_round(self, round: int, given: Given = PLAIN) -> StepSettings:
-        """Return the settings of a round's first step, with the strategy's proximal term and learning rate factor."""
+        """Return the optimizer settings for a round's first step, with the strategy's proximal term and rate factor."""
         private = given.private if given.pull or self.work.proximal_mu else frozenset()
         special = given.pace is not None or bool(given.frozen or private)
         if self.steady and given.pull == 0.0 and given.rate == 1.0 and not special and not given.decay:
             return self
         rate = self.work.rate(round) * given.rate
-        begun = replace(self, round=round, number=1, rate=rate, factor=given.rate, decay=given.decay)
+        settings = replace(self, round=round, number=1, rate=rate, factor=given.rate, decay=given.decay)
         if special:
             # The fast paths bypass `StackedParameters.apply`, which adapts the learning rate and freezes tensors.
-            begun = replace(begun, plain=False, heavy_ball=False, frozen=given.frozen, private=private)
+            settings = replace(settings, plain=False, heavy_ball=False, frozen=given.frozen, private=private)
         if not given.pull:
-            return begun
-        # `pull` adds to FedProx's coefficient of (w - start).
-        return replace(begun, plain=False, work=replace(self.work, proximal_mu=self.work.proximal_mu + given.pull))
+            return settings
+        # The strategy's proximal coefficient adds to the scenario's.
+        return replace(settings, plain=False, work=replace(self.work, proximal_mu=self.work.proximal_mu + given.pull))
 
     def for_step(self, number: int) -> StepSettings:
-        """Return the settings of step `number` in the same round."""
+        """Return the optimizer settings for local step `number` of the same round, with its learning rate."""
         if self.alike:
             return self
         return replace(self, number=number, rate=self.work.rate(self.round, number) * self.factor)

@@ -1,4 +1,4 @@
-"""The `vmap` kernel: `torch.func` maps one client's gradient over all clients of a lane."""
+"""Train several clients at once by vectorizing one client's gradient computation with `torch.func.vmap`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fedsim.task import Loss
 
 
 class VmapStepper:
-    """Takes one local step for stacked clients. The module's buffers must be constant.
+    """Takes one local training step for several clients at once with `torch.func.vmap`. Buffers must be constant.
 
     `unused` holds the indices of the trainable parameters that get no gradient. `torch.func` returns zeros for them.
     """
@@ -36,14 +36,14 @@ class VmapStepper:
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
-        # `scale` is (1, B) when all batches have the same size, but vmap needs one row for each client.
-        whole = batch.x, batch.y, self._loss.reweigh(batch.y, batch.scale.expand(len(batch.x), -1))
-        first, *others = zip(*(torch.split(one, AT_ONCE, dim=1) for one in whole), strict=True)
+        # The example weights have one row when all batches have the same size, but vmap needs one row for each client.
+        full_batch = batch.x, batch.y, self._loss.reweigh(batch.y, batch.scale.expand(len(batch.x), -1))
+        first, *others = zip(*(torch.split(tensor, AT_ONCE, dim=1) for tensor in full_batch), strict=True)
         gradients, losses = self.gradient(parameters, *first)
         for part in others:
-            more, further = self.gradient(parameters, *part)
-            gradients = {name: gradient + more[name] for name, gradient in gradients.items()}
-            losses = losses + further
+            part_gradients, part_losses = self.gradient(parameters, *part)
+            gradients = {name: gradient + part_gradients[name] for name, gradient in gradients.items()}
+            losses = losses + part_losses
         ordered = [gradients[name] for name in self._names]
         stacked.apply(update, ordered if update.plain and not stacked.shift else make_writable(ordered), self._unused)
         mean: Tensor = losses

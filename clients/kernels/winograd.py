@@ -22,7 +22,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 MANY_CHANNELS = 256
-"""With fewer channels than this, the transforms cost about as much as the products save."""
+"""The number of channels from which Winograd's algorithm is faster than an ordinary convolution."""
 _TILE_BYTES = 1 << 22
 """The size of the tiles that are transformed at once. It bounds the memory for large batches."""
 
@@ -33,38 +33,43 @@ _INPUT, _FILTER, _OUTPUT = (torch.kron(matrix, matrix) for matrix in (_B, _G, _A
 
 
 def is_winograd_faster(shape: Sequence[int], stride: object, padding: object, dilation: object, groups: object) -> bool:
-    """Return whether a convolution with a weight of this shape is faster in Winograd's form."""
+    """Return whether a convolution with this weight shape and these options is faster with Winograd's algorithm."""
     plain = stride == dilation == (1, 1) and padding in ((1, 1), "same") and groups == 1
     return plain and tuple(shape[2:]) == (3, 3) and min(shape[:2]) >= MANY_CHANNELS
 
 
 def has_suitable_layer(module: nn.Module) -> bool:
-    """Return whether `WinogradMode` would speed up a layer of the module."""
+    """Return whether a module has a convolution layer that Winograd's algorithm would speed up."""
     layers = (part for part in module.modules() if isinstance(part, nn.Conv2d))
-    shapes = ((one, (one.out_channels, one.in_channels, *one.kernel_size)) for one in layers)
-    return any(is_winograd_faster(shape, one.stride, one.padding, one.dilation, one.groups) for one, shape in shapes)
+    shapes = ((layer, (layer.out_channels, layer.in_channels, *layer.kernel_size)) for layer in layers)
+    return any(
+        is_winograd_faster(shape, layer.stride, layer.padding, layer.dilation, layer.groups) for layer, shape in shapes
+    )
 
 
 def has_even_sides(shape: Sequence[int]) -> bool:
-    """Return whether 2x2 blocks cover images of the shape (..., H, W)."""
+    """Return whether images of the shape (..., height, width) have an even height and an even width."""
     return shape[-2] % 2 == shape[-1] % 2 == 0
 
 
 def convolve(x: Tensor, weight: Tensor) -> Tensor:
-    """Return `conv2d(x, weight, padding=1)` for images with even sides, in the memory format of `x`."""
+    """Compute `conv2d(x, weight, padding=1)` with Winograd's algorithm, for 3x3 filters and images with even sides.
+
+    The result has the memory format of `x`.
+    """
     y, filters = _allocate_like(x, len(weight)), _transform_filters(weight).mT
-    for part, into in zip(*_split(x, y), strict=True):
-        blocks = _view_blocks(into)
+    for part, target in zip(*_split_batch(x, y), strict=True):
+        blocks = _view_blocks(target)
         blocks.copy_((_OUTPUT @ torch.bmm(_transform_tiles(part), filters).view(16, -1)).view(blocks.shape))
     return y
 
 
 def differentiate(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the gradients of the input and the weight of `convolve`, given the gradient of its output."""
+    """Return the gradients of the input and the weight of a Winograd convolution, given the gradient of its output."""
     (count, channels), (height, width) = weight.shape[:2], x.shape[2:]
     # The transforms are computed again, because they are four times as large as the images.
     filters, of_input, of_filters = _transform_filters(weight), _allocate_like(x, channels), None
-    for part, errors, into in zip(*_split(x, error, of_input), strict=True):
+    for part, errors, target in zip(*_split_batch(x, error, of_input), strict=True):
         blocks = _view_blocks(errors.contiguous(memory_format=torch.channels_last)).reshape(4, -1)
         products, tiles = (_OUTPUT.t() @ blocks).view(16, -1, count), _transform_tiles(part)
         of_filters = torch.bmm(products.mT, tiles) if of_filters is None else of_filters.baddbmm_(products.mT, tiles)
@@ -74,7 +79,7 @@ def differentiate(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Ten
         padded = torch.zeros((len(part), height + 2, width + 2, channels)).permute(0, 3, 1, 2)
         for i, j in ((0, 0), (0, 1), (1, 0), (1, 1)):
             _view_blocks(padded[:, :, 2 * i : 2 * i + height, 2 * j : 2 * j + width]).add_(quarters[i, :, j])
-        into.copy_(padded[:, :, 1:-1, 1:-1])
+        target.copy_(padded[:, :, 1:-1, 1:-1])
     assert of_filters is not None, "a batch has examples"
     # This product is several times as fast as its transpose, which would be contiguous.
     return of_input, (_FILTER.t() @ of_filters.view(16, -1)).t().view(weight.shape)
@@ -93,7 +98,7 @@ def _transform_tiles(x: Tensor) -> Tensor:
 
 
 def _view_blocks(images: Tensor) -> Tensor:
-    """View (B, C, H, W) as (2, 2, B, H / 2, W / 2, C)."""
+    """View images as 2x2 pixel blocks, with the shape (2, 2, batch, height / 2, width / 2, channels)."""
     return images.unfold(2, 2, 2).unfold(3, 2, 2).permute(4, 5, 0, 2, 3, 1)
 
 
@@ -102,12 +107,12 @@ def _allocate_like(x: Tensor, channels: int) -> Tensor:
     return torch.empty((len(x), channels, *x.shape[2:]), memory_format=order)
 
 
-def _split(x: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
+def _split_batch(x: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
     examples = max(1, _TILE_BYTES // (16 * x[0].numel()))
-    return [torch.split(one, examples) for one in (x, *others)]
+    return [torch.split(tensor, examples) for tensor in (x, *others)]
 
 
-class _Convolve(torch.autograd.Function):
+class _WinogradFunction(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, x: Tensor, weight: Tensor) -> Tensor:
         context.save_for_backward(x, weight)
@@ -120,7 +125,7 @@ class _Convolve(torch.autograd.Function):
 
 
 class WinogradMode(TorchFunctionMode):
-    """Inside this context, each `nn.Conv2d` that `is_winograd_faster` Winograd's form uses it."""
+    """A context manager in which 3x3 convolutions with many channels are computed with Winograd's faster algorithm."""
 
     def __torch_function__(
         self,
@@ -129,13 +134,13 @@ class WinogradMode(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Replace a suitable call of `conv2d`, and pass on all other calls."""
+        """Compute a suitable `conv2d` call with Winograd's algorithm, and run all other PyTorch calls unchanged."""
         if func is torch.conv2d and len(args) == 7 and is_winograd_faster(args[1].shape, *args[3:]):
             x, weight, bias = args[:3]
             # A frozen layer needs no weight gradient, which `differentiate` always computes.
             trains = weight.requires_grad or not (x.requires_grad and torch.is_grad_enabled())
             usual = x.ndim == 4 and len(x) and x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
             if trains and usual and has_even_sides(x.shape):
-                y = _Convolve.apply(x, weight)  # type: ignore[no-untyped-call]
+                y = _WinogradFunction.apply(x, weight)  # type: ignore[no-untyped-call]
                 return y if bias is None else y.add_(bias.view(-1, 1, 1))
         return func(*args, **(kwargs or {}))

@@ -1,4 +1,4 @@
-"""The lane that `PersonalMethod.train` receives: it turns the method's requests into calls of the kernels."""
+"""The object through which a personalization method trains a group of clients (`PersonalLane`)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ from fedsim.core.segments import Role, Segments
 
 
 class TrainingLane:
-    """Implements `PersonalLane`. All vectors are those of the whole model.
+    """A group of clients as a personalization method sees it: their models, their state, and methods to train them.
+
+    It implements `PersonalLane`. All vectors cover the full model, including its private parameters.
 
     Parameters
     ----------
-    run : runs a phase. Its result is valid until the next call.
-    start : (C, d + b) the clients' models, or (d + b,) if they all have the same.
-    parts : the parts of the clients' states; see `StateLayout`.
-    export : converts each array that the method receives.
+    run : runs one phase of local training. Its result is valid until the next call.
+    start : the flat starting model of all clients, or one row per client.
+    parts : the named parts of the clients' personal states, each with one row per client.
+    export : converts each array before the personalization method receives it.
     """
 
     def __init__(
@@ -42,7 +44,7 @@ class TrainingLane:
         self.state = {name: export(rows) for name, rows in parts.items() if name not in (PRIVATE, OWN_BUFFERS)}
         self._run, self._segments, self._device, self._export = run, segments, device, export
         self._count, self._start, self._size = len(parts[PRIVATE]), start, segments.whole.size
-        self._private, self._own_buffers = parts[PRIVATE], parts[OWN_BUFFERS]
+        self._private, self._personal_buffers = parts[PRIVATE], parts[OWN_BUFFERS]
         self._trained_copy = False
         self._examples = np.zeros(self._count, np.int64)
         self._result: LaneResult | None = None
@@ -50,7 +52,7 @@ class TrainingLane:
 
     @property
     def params(self) -> Rows:
-        """The clients' current parameters (C, d)."""
+        """The clients' current model parameters, with one row per client."""
         current = self._compute_models()[..., : self._size]
         return self._export(np.broadcast_to(current, (self._count, self._size)))
 
@@ -67,7 +69,7 @@ class TrainingLane:
         fixed: dict[str | None, tuple[Role, ...]] = {None: (), "shared": ("private",), "private": ("shared",)}
         if only not in fixed:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
-        before = self._keep_result()
+        before = self._copy_result()
         result = self._run(
             Phase(
                 start=self._compute_models(),
@@ -76,7 +78,7 @@ class TrainingLane:
                 steps=steps,
                 batches=batches,
                 frozen=self._segments.find_indices("frozen", *fixed[only]),
-                on_step=on_step and self._wrap(on_step),
+                on_step=on_step and self._wrap_step_hook(on_step),
             )
         )
         self._examples += result.examples
@@ -98,13 +100,18 @@ class TrainingLane:
         steps: int | None = None,
         batches: str | None = "copy",
     ) -> Rows:
-        """Train a second model for each client from `start` (C, d), and return it. It is not sent to the server."""
-        self._keep_result()
-        start, owned = self._device.put(start.astype(np.float32, copy=False)), self._own_buffers.shape[1]
+        """Train a second, personal model for each client from the parameters `start`, and return the result.
+
+        This model is not sent to the server.
+        """
+        self._copy_result()
+        start, num_buffers = self._device.put(start.astype(np.float32, copy=False)), self._personal_buffers.shape[1]
         shift = self._compute_shift(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
         result = self._run(
             Phase(
-                start=_join(_join(start, self._own_buffers), self._start[..., self._size + owned :]),
+                start=_append_buffers(
+                    _append_buffers(start, self._personal_buffers), self._start[..., self._size + num_buffers :]
+                ),
                 is_copy=True,
                 epochs=epochs,
                 steps=steps,
@@ -116,51 +123,51 @@ class TrainingLane:
         )
         self._examples += result.examples
         if result.buffers is not None:
-            self._own_buffers, self._trained_copy = result.buffers[:, :owned], True
+            self._personal_buffers, self._trained_copy = result.buffers[:, :num_buffers], True
         return self._export(start + result.deltas)
 
     def finish(self) -> tuple[LaneResult, dict[str, Rows]]:
-        """Return the result for the shared tensors, and the new parts of the clients' states.
+        """End the round. Return the clients' updates of the shared parameters, and their new personal states by name.
 
         Raises
         ------
-        ValueError : the method has not called `train`.
+        ValueError : the personalization method has not called `train`.
         """
         result, segments = self._result, self._segments
         if result is None:
             raise ValueError("the personalization method must call lane.train()")
         private = self._private[:, : segments.private.size] + segments.take(result.deltas, "private")
-        shared_buffers, own_buffers = None, self._own_buffers
+        shared_buffers, personal_buffers = None, self._personal_buffers
         if result.buffers is not None:
-            private = _join(private, segments.take_buffers(result.buffers, "private"))
+            private = _append_buffers(private, segments.take_buffers(result.buffers, "private"))
             shared_buffers = segments.take_buffers(result.buffers, "shared") if segments.shared.buffers.size else None
             if not self._trained_copy:
-                own_buffers = result.buffers[:, : own_buffers.shape[1]]
+                personal_buffers = result.buffers[:, : personal_buffers.shape[1]]
         deltas = segments.take(result.deltas, "shared")
         shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, kept=None)
-        return shared, {**self.state, PRIVATE: private, OWN_BUFFERS: own_buffers}
+        return shared, {**self.state, PRIVATE: private, OWN_BUFFERS: personal_buffers}
 
     def _compute_shift(self, anchor: Rows, proximal_mu: float) -> Rows:
-        """Return the constant part (C, d) of the proximal term mu (v - anchor). Kernels add mu v as `Given.decay`."""
+        """Return -proximal_mu * anchor, the constant part of the proximal gradient proximal_mu * (weights - anchor)."""
         # If all clients have the same anchor, one row serves them all and stays in the cache.
         rows = anchor[:1] if isinstance(anchor, np.ndarray) and anchor.ndim == 2 and not anchor.strides[0] else anchor
         shift = self._device.put((-proximal_mu * rows).astype(np.float32, copy=False))
         return np.broadcast_to(shift, (self._count, self._size))
 
-    def _keep_result(self) -> LaneResult | None:
-        """Copy the updates so far out of the kernel's buffer, which its next call overwrites."""
+    def _copy_result(self) -> LaneResult | None:
+        """Copy the updates of the earlier training phases out of the shared buffer, which the next phase overwrites."""
         if self._result is not None:
             self._result = replace(self._result, deltas=self._result.deltas.copy())
         return self._result
 
     def _compute_models(self) -> Rows:
-        """Return the current models (C, d + b), or the common one (d + b,)."""
+        """Return the clients' current parameters and buffers: one row per client, or one vector if all are equal."""
         if self._result is None:
             return self._start
         buffers = self._start[..., self._size :] if self._result.buffers is None else self._result.buffers
-        return _join(self._start[..., : self._size] + self._result.deltas, buffers)
+        return _append_buffers(self._start[..., : self._size] + self._result.deltas, buffers)
 
-    def _wrap(self, hook: StepHook) -> StepHook:
+    def _wrap_step_hook(self, hook: StepHook) -> StepHook:
         def call(step: LocalStep) -> Rows | None:
             params = self._export(step.params)
             return hook(replace(step, params=params, gradient=lambda points: self._export(step.gradient(points))))
@@ -168,8 +175,8 @@ class TrainingLane:
         return call
 
 
-def _join(params: Rows, buffers: Rows) -> Rows:
-    """Append buffers (C, b) or (b,) to parameters (C, d)."""
+def _append_buffers(params: Rows, buffers: Rows) -> Rows:
+    """Append the buffers to each client's parameters. `buffers` has one row per client, or is one vector for all."""
     if not buffers.shape[-1]:
         return params
     return np.concatenate([params, np.broadcast_to(buffers, (len(params), buffers.shape[-1]))], axis=1)

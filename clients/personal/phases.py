@@ -1,4 +1,4 @@
-"""Run the phases of a personalization method, each of which is one pass of a kernel over some clients' batches."""
+"""Run the training phases of a personalization method, such as FedRep's training of the head and then the body."""
 
 from __future__ import annotations
 
@@ -20,20 +20,23 @@ from fedsim.core.personal import with_length
 
 
 def derive_batch_seed(seed: int, batches: str | None) -> int:
-    """Return the seed of a named sequence of batches. None stands for the round's usual batches."""
+    """Return the seed for the mini-batches of a named personalization phase. For None, return the run's own seed."""
     return seed if batches is None else rng.digest(seed, f"personal.{batches}") >> 65  # A scenario's seed has 63 bits.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Phase:
-    """One call of `PersonalLane.train` or `train_copy` for C clients.
+    """The settings of one phase of local training in a personalization method, such as training only the head.
 
     Attributes
     ----------
-    start : (C, d + b) whole models, or (d + b,) if all clients have the same.
-    is_copy : whether a second model trains, to which the strategy's inputs do not apply.
-    epochs, steps, batches : see `PersonalLane.train`.
-    frozen, on_step, shift, decay : see `Given`.
+    start : the flat starting model of all clients, or one row per client.
+    is_copy : whether the phase trains a second, personal model. The strategy's corrections do not apply to it.
+    epochs, steps : the length of the phase. If both are None, it is as long as ordinary local training.
+    batches : a name that seeds separate mini-batches for the phase, or None for the round's usual ones.
+    frozen : the indices of the tensors that do not train.
+    on_step : a hook that is called before each local step.
+    shift, decay : shift + decay * weights is added to every gradient.
     """
 
     start: Rows
@@ -47,7 +50,7 @@ class Phase:
     decay: float = 0.0
 
     def combine(self, given: Given, rows: slice) -> Given:
-        """Merge this phase's settings with the strategy's training inputs `given`, for the clients in `rows`."""
+        """Combine this phase's settings with the strategy's training adjustments, for the clients in `rows`."""
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
             return Given(shift, taken=given.taken, draws=given.draws, frozen=self.frozen, decay=self.decay)
@@ -57,34 +60,36 @@ class Phase:
 
 
 class PhaseTrainers:
-    """The trainers of the whole model for all phases, which differ in their number of steps and in their batches."""
+    """Creates and caches a trainer for each phase of a personalization method. Phases differ in length and batches."""
 
-    def __init__(self, whole: Trainer, work: LocalWork, seed: int) -> None:
-        self._whole, self._work, self._seed = whole, work, seed
+    def __init__(self, full_model_trainer: Trainer, work: LocalWork, seed: int) -> None:
+        self._full_model_trainer, self._work, self._seed = full_model_trainer, work, seed
         self._trainers: dict[tuple[bool, int | None, int | None, str | None], Trainer] = {}
 
     def train(
         self, clients: Ids, round: int, given: Given, foreign: CustomWorkInputs | None, phase: Phase
     ) -> LaneResult:
-        """Run a phase for one lane. The result is valid until the next call."""
+        """Run one personalization phase for a group of clients. The result is valid until the next call."""
         given = phase.combine(given, slice(0, len(clients)))
         return self._get_trainer(phase).train(phase.start, clients, round, None, given, foreign)
 
     def train_together(
-        self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher, phase: Phase
+        self, lanes: Sequence[Lane], lane_adjustments: Sequence[Given], batcher: LaneBatcher, phase: Phase
     ) -> LaneResult:
-        """Run a phase for several lanes in one batch, with the same results as for each lane alone."""
+        """Run one personalization phase for several groups of clients in one batch, with unchanged results."""
         kernel, parts = self._get_trainer(phase).kernel, []
-        for lane, given, rows in zip(lanes, givens, list_rows(lanes), strict=True):
+        for lane, given, rows in zip(lanes, lane_adjustments, list_rows(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
             combined = phase.combine(given, rows)
             parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _constant(combined)))
         results = []
-        for result in train_together(parts, streams):
+        for result in train_together(parts, batcher):
             if isinstance(result, Exception):
                 raise result
             results.append(result)
-        fields = zip(*((one.clients, one.deltas, one.losses, one.steps, one.examples) for one in results), strict=True)
+        fields = zip(
+            *((part.clients, part.deltas, part.losses, part.steps, part.examples) for part in results), strict=True
+        )
         clients, deltas, losses, steps, examples = map(np.concatenate, fields)
         return LaneResult(clients, deltas, losses, steps, examples)
 
@@ -95,12 +100,12 @@ class PhaseTrainers:
             work = with_length(work, phase.epochs, phase.steps)
             usual = work == self._work and phase.batches is None
             seed = derive_batch_seed(self._seed, phase.batches)
-            self._trainers[key] = self._whole if usual else self._whole.with_work(work, seed)
+            self._trainers[key] = self._full_model_trainer if usual else self._full_model_trainer.with_work(work, seed)
         return self._trainers[key]
 
 
 def list_rows(lanes: Sequence[Lane]) -> list[slice]:
-    """Return the rows of each lane among the clients of all lanes."""
+    """Return the slice of rows that each group of clients (lane) occupies when the groups are concatenated."""
     return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
 
 

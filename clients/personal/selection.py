@@ -1,4 +1,4 @@
-"""Find the tensors of a module that stay with the clients: by the scenario's patterns, or by the method's default."""
+"""Decide which tensors of a model stay private to each client: by the scenario's patterns or the method's default."""
 
 from __future__ import annotations
 
@@ -13,19 +13,21 @@ from fedsim.core.personal import ModelParts, PersonalMethod
 from fedsim.core.segments import Segments
 
 HEAD_NAMES = ("head", "classifier")
-"""A submodule with one of these names is the head, wherever the module defines it."""
+"""A submodule with one of these names is taken to be the model's head, even if it is not the last layer."""
 _NORMALIZATION = re.compile(r"Norm(\dd)?$")
 """Matches the class names of PyTorch's normalization layers, and of look-alikes such as `LlamaRMSNorm`."""
 
 
 def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, required: Sequence[str] = ()) -> Segments:
-    """Return the role of each tensor in `layout`. `required` are patterns that the model itself declares private.
+    """Decide for each tensor of a model whether it is shared with the server, private to each client, or frozen.
+
+    `required` holds name patterns that the model itself declares private.
 
     Raises
     ------
     ScenarioError : a pattern matches no tensor, the method selects an unknown name, or nothing is left to train.
     """
-    names = _list_names(layout)
+    names = _list_tensor_names(layout)
     remedy = f". Correct the pattern, or remove personal.private to use the default of {method.method}"
     selected = match_patterns(method.private or (), names, "personal.private", remedy)
     if method.private is None or not method.patterns_replace_default:
@@ -43,58 +45,58 @@ def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, req
 
 
 def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, remedy: str = "") -> frozenset[str]:
-    """Return the names that match any pattern. A pattern that matches a layer matches all its tensors.
+    """Return the tensor names that match any of the glob patterns. A layer's name matches all tensors of that layer.
 
     >>> sorted(match_patterns(["head", "*.bias"], ["body.weight", "body.bias", "head.weight"], "private"))
     ['body.bias', 'head.weight']
 
     Raises
     ------
-    ScenarioError : a pattern matches no name. The message holds `key`, the names and `remedy`.
+    ScenarioError : a pattern matches no name. The message contains `key`, all names and `remedy`.
     """
-    found: set[str] = set()
+    matched: set[str] = set()
     for pattern in patterns:
         matches = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
         if not matches:
             text = f"{pattern!r} matches no trainable parameter or buffer; the model has {', '.join(names)}"
             raise ScenarioError(f"{key}: {text}{remedy}")
-        found.update(matches)
-    return frozenset(found)
+        matched.update(matches)
+    return frozenset(matched)
 
 
 def describe_parts(module: nn.Module, layout: Layout) -> ModelParts:
     """Return the names of a module's tensors, of its head, and of its normalization layers."""
-    names = _list_names(layout)
+    names = _list_tensor_names(layout)
     layers = {path for path, layer in module.named_modules() if _is_normalization(layer)}
-    normalization = tuple(name for name in names if _get_layer(name) in layers)
+    normalization = tuple(name for name in names if _get_layer_path(name) in layers)
     return ModelParts(names, _find_head(layout), normalization)
 
 
-def _list_names(layout: Layout) -> tuple[str, ...]:
-    """Return the tensors that a client can keep: all but the buffers that only the server writes."""
+def _list_tensor_names(layout: Layout) -> tuple[str, ...]:
+    """Return the names of the tensors that can be private: all parameters, and the buffers that clients may change."""
     return layout.names + layout.buffers.writable_names
 
 
 def _find_head(layout: Layout) -> tuple[str, ...]:
-    """Return the tensors of the submodule named like a head, or else of the last layer with trainable parameters.
+    """Return the tensor names of the model's head: the submodule `head` or `classifier`, or the last trainable layer.
 
-    If that would be the whole model, as in a linear model, the head is the last parameter: the bias.
+    If that would be the whole model, as in a linear model, the head is the last parameter, which is the bias.
     """
     paths = [name.split(".")[:-1] for name in reversed(layout.names)]
     named = [".".join(path[: k + 1]) for path in paths for k, part in enumerate(path) if part in HEAD_NAMES]
-    for layer in (*named[:1], _get_layer(layout.names[-1])):
-        head = tuple(name for name in _list_names(layout) if name.startswith(f"{layer}."))
+    for layer in (*named[:1], _get_layer_path(layout.names[-1])):
+        head = tuple(name for name in _list_tensor_names(layout) if name.startswith(f"{layer}."))
         if head and not set(head).issuperset(layout.names):
             return head
     return layout.names[-1:]
 
 
-def _get_layer(name: str) -> str:
+def _get_layer_path(name: str) -> str:
     """Return the path of the layer that owns a tensor, also if `torch.nn.utils.parametrize` has moved the tensor."""
     return name.rpartition(".")[0].partition(".parametrizations.")[0]
 
 
 def _is_normalization(layer: nn.Module) -> bool:
     # TorchScript replaces the class of a layer, but keeps its name.
-    classes = [getattr(layer, "original_name", ""), *(one.__name__ for one in type(layer).__mro__)]
+    classes = [getattr(layer, "original_name", ""), *(cls.__name__ for cls in type(layer).__mro__)]
     return any(_NORMALIZATION.search(str(name)) for name in classes)

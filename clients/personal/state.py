@@ -1,4 +1,4 @@
-"""The state that a personalization method keeps for each client, packed into one row of a `Memory`."""
+"""Pack the state that a personalization method keeps for each client into one flat vector, and unpack it again."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from fedsim.core.personal import PersonalMethod
 from fedsim.core.segments import Segments
 
 PERSONAL = "personal"
-"""The name of the memory that holds the clients' states."""
+"""The name of the store that holds each client's personalization state."""
 PRIVATE, OWN_BUFFERS = "model.private", "model.buffers"
 """The reserved names of two parts of a state: the private tensors, and the buffers of the personal model."""
 
 
 class StateLayout:
-    """The parts of a client's state, by name.
+    """The positions of the named parts within a client's flat personalization state.
 
-    A state holds the private tensors, then the method's vectors. A method with vectors may evaluate another model than
-    the shared one, so its state also holds the buffers of that model.
+    A state holds the client's private tensors, followed by the method's own vectors, such as Ditto's personal model. If
+    the method has such vectors, the state also holds the buffers of the personal model.
 
     Raises
     ------
-    ScenarioError : the method's `start` returns something other than vectors by name.
+    ScenarioError : the method's `start` does not return a dict of one-dimensional arrays.
     """
 
     def __init__(self, method: PersonalMethod, segments: Segments, initial: Parameters, device: ArrayDevice) -> None:
@@ -43,27 +43,27 @@ class StateLayout:
         self._columns = {name: slice(*pair) for name, pair in zip(parts, ends, strict=True)}
         self._device = device
         self.initial = device.put(np.concatenate([np.asarray(part, np.float32) for part in parts.values()]))
-        """The state (s,) of a client that has not trained yet."""
+        """The flat personalization state of a client that has not trained yet."""
         self.size = len(self.initial)
 
     def unpack(self, rows: Rows) -> dict[str, Rows]:
-        """Return views of the parts of states (C, s)."""
+        """Split flat personalization states, one row per client, into views of their named parts."""
         return {name: rows[:, columns] for name, columns in self._columns.items()}
 
     def pack(self, parts: Mapping[str, Rows], count: int) -> Rows:
-        """Join the parts of `count` clients into states (C, s).
+        """Concatenate the named parts of the clients' personalization states into one flat row per client.
 
         Raises
         ------
-        ValueError : a part is missing, unknown, or has the wrong shape.
+        ValueError : a part is missing, is unknown, or has the wrong shape.
         """
-        wanted = {name: (count, columns.stop - columns.start) for name, columns in self._columns.items()}
-        for name in (*wanted, *parts):
+        shapes = {name: (count, columns.stop - columns.start) for name, columns in self._columns.items()}
+        for name in (*shapes, *parts):
             shape = getattr(parts.get(name), "shape", None)
-            if name not in wanted:
+            if name not in shapes:
                 raise ValueError(f"lane.state has the new entry {name!r}; return its initial value from `start`")
-            if shape != wanted[name]:
-                raise ValueError(f"lane.state[{name!r}] must be an array of shape {wanted[name]}, got {shape}")
-        used = [name for name, (_, width) in wanted.items() if width] or [PRIVATE]
+            if shape != shapes[name]:
+                raise ValueError(f"lane.state[{name!r}] must be an array of shape {shapes[name]}, got {shape}")
+        used = [name for name, (_, width) in shapes.items() if width] or [PRIVATE]
         arrays = [self._device.put(parts[name].astype(np.float32, copy=False)) for name in used]
         return arrays[0] if len(arrays) == 1 else np.concatenate(arrays, axis=1)

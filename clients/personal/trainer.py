@@ -1,4 +1,4 @@
-"""The trainer of a personalized run. To the rest of fedsim, its model consists of the shared tensors only."""
+"""Local training with a personalization method. The server sees only the shared parameters of the model."""
 
 from __future__ import annotations
 
@@ -53,11 +53,17 @@ def create_trainer(
 
 
 class PersonalTrainer(Trainer, CompositeKernel):
-    """Trains whole models with the trainer `whole`, but exposes only their shared tensors to the rest of fedsim.
+    """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
-    `layout` and all vectors in arguments and results cover the shared tensors, unless a method says otherwise. Each
-    node has its own instance (`with_memory`), which reads the states of the node's clients from `memory`. The new
-    states are returned in `LaneResult.personal`, and the node stores those of the clients that delivered.
+    `layout` and all vectors in arguments and results cover the shared tensors, unless a docstring says otherwise. Each
+    node has its own instance (see `with_memory`), which reads its clients' personal states from `memory`. Training
+    returns the new states in `LaneResult.personal_state`, and the node stores them for the clients that did not fail.
+
+    Parameters
+    ----------
+    whole : the trainer of the full model, including its private parameters.
+    method : the personalization method.
+    clip_update : the norm to which the shared part of each update is clipped, or None.
 
     Raises
     ------
@@ -76,14 +82,14 @@ class PersonalTrainer(Trainer, CompositeKernel):
         self._arrays = CPU if self.plan.kernel in ("custom", "quadratic") else ArrayDevice(self._device)
         self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "per_node", False) else ()))
         self._frozen = self._arrays.put(self.segments.take(self._initial, "frozen"))
-        self._states = StateLayout(method, self.segments, self._initial, self._arrays)
-        self.state_size = self._states.size
+        self._state_layout = StateLayout(method, self.segments, self._initial, self._arrays)
+        self.state_size = self._state_layout.size
         self.memory = Memory(self.state_size, device=self._arrays)
         self._phases = PhaseTrainers(whole, replace(self.work, clip_update=None), self._seed)
-        self._plain = replace(PLAIN, private=self.segments.find_indices("private"))
+        self._default_adjustments = replace(PLAIN, private=self.segments.find_indices("private"))
 
     def with_memory(self, memory: Memory) -> PersonalTrainer:
-        """Return a trainer that shares this one's model and kernels, and reads the clients' states from `memory`."""
+        """Return a copy of this trainer that reads the clients' personal states from `memory`. The model is shared."""
         other = copy(self)
         other.memory = memory
         # A custom method may combine rows, so its results could depend on which lanes are joined.
@@ -93,7 +99,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
         return other
 
     def describe(self) -> str:
-        """Return how clients train, and which tensors they do not send."""
+        """Return a log line that says how clients train, and how many parameters are shared, private and frozen."""
         segments = self.segments
         counts = {"shared": segments.shared.size, "private": segments.private.size}
         counts["frozen"] = segments.whole.size - sum(counts.values())
@@ -101,11 +107,11 @@ class PersonalTrainer(Trainer, CompositeKernel):
         return f"{self.whole.describe()}; {self.method.method} with {sizes} parameters"
 
     def create_initial_model(self, *numbers: int) -> Parameters:
-        """Return the initial shared tensors."""
+        """Return the initial values of the parameters and buffers that are shared with the server, as a flat vector."""
         return self.segments.take(self.whole.create_initial_model(*numbers), "shared").copy()
 
     def complete(self, params: Parameters) -> Parameters:
-        """Return the whole model with the shared tensors `params`, and the initial values of all others."""
+        """Return a full flat model that has the shared values `params`, and initial values in all other tensors."""
         whole = self._initial.copy()
         self.segments.put(whole, "shared", params)
         return whole
@@ -116,53 +122,58 @@ class PersonalTrainer(Trainer, CompositeKernel):
 
     @property
     def example_flops(self) -> float:
-        """The forward FLOPs per example of the whole model."""
+        """The FLOPs of the forward pass for one example, including the private layers."""
         return self.whole.example_flops
 
     @property
     def personal_names(self) -> tuple[str, ...]:
-        """The tensors in which `client_models` can differ from the server's model."""
+        """The names of the tensors in which a client's personalized model can differ from the server's model."""
         layout = self.segments.whole
         names = layout.names + layout.buffers.writable_names
-        if self._states.method_names or type(self.method).model is not PersonalMethod.model:
+        if self._state_layout.method_names or type(self.method).model is not PersonalMethod.model:
             return names
-        own = self.segments.private_names.union(super().personal_names)
-        return tuple(name for name in names if name in own)
+        personal_tensors = self.segments.private_names.union(super().personal_names)
+        return tuple(name for name in names if name in personal_tensors)
 
     def client_models(self, params: Parameters, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
-        """Return the whole model that the method evaluates for each client, and whether the client has a state."""
-        states, seen = self._read(clients)
-        parts = self._states.unpack(states)
-        models, size = self._assemble(params, parts[PRIVATE]), self.segments.whole.size
-        state = {name: self._export(parts[name]) for name in self._states.method_names}
-        found = self.method.model(self._export(models[:, :size]), state)
-        if getattr(found, "shape", None) != (len(clients), size):
+        """Return each client's full personalized model, and a mask of the clients that have a stored personal state."""
+        states, seen = self._read_states(clients)
+        parts = self._state_layout.unpack(states)
+        models, size = self._assemble_models(params, parts[PRIVATE]), self.segments.whole.size
+        state = {name: self._export(parts[name]) for name in self._state_layout.method_names}
+        evaluated = self.method.model(self._export(models[:, :size]), state)
+        if getattr(evaluated, "shape", None) != (len(clients), size):
             raise PluginError(f"{self.method.method}: `model` must return an array of shape {(len(clients), size)}")
-        models[:, :size] = found
+        models[:, :size] = evaluated
         if parts[OWN_BUFFERS].shape[1]:
             models[:, size : size + parts[OWN_BUFFERS].shape[1]] = parts[OWN_BUFFERS]
         return models, seen
 
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
-        """Return the gradient (C, d) of each client's objective with respect to the shared parameters."""
+        """Return each client's gradient over all its examples, with respect to the shared parameters only."""
         starts = self._assemble_starts(params, self._read_private(clients))
         return self.segments.take(self.whole.compute_full_gradients(starts, clients, round), "shared")
 
     def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
-        """Return each client's mean loss (C,) under the shared tensors `params` and its own private ones."""
+        """Return each client's mean loss with the shared parameters `params` and its own private parameters."""
         if not self.segments.private_names:
             return self.whole.compute_losses(self.complete(params), clients)
         self.memory.commit()  # This runs between two rounds, when the writes of the last round are still pending.
-        each = (clients[place : place + 1] for place in range(len(clients)))
-        found = [self.whole.compute_losses(self._assemble(params, self._read_private(one))[0], one) for one in each]
-        return np.concatenate([np.zeros(0), *found])
+        single_clients = (clients[row : row + 1] for row in range(len(clients)))
+        losses = [
+            self.whole.compute_losses(self._assemble_models(params, self._read_private(client))[0], client)
+            for client in single_clients
+        ]
+        return np.concatenate([np.zeros(0), *losses])
 
     def compute_fisher(
         self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
     ) -> npt.NDArray[np.float32]:
-        """Return the shared part of the Fisher information (C, d) at the trained models of a lane."""
+        """Return each client's diagonal Fisher information at its trained model, for the shared parameters only."""
         assert personal is not None, "`train` returns the new states"
-        whole = self._assemble(params, self._states.unpack(personal)[PRIVATE])[:, : self.segments.whole.size]
+        whole = self._assemble_models(params, self._state_layout.unpack(personal)[PRIVATE])[
+            :, : self.segments.whole.size
+        ]
         self.segments.put(whole, "shared", params[: self.layout.size] + deltas)
         origin = np.zeros(self.segments.whole.size, np.float32)
         return self.segments.take(self.whole.compute_fisher(origin, whole, clients), "shared")
@@ -176,54 +187,69 @@ class PersonalTrainer(Trainer, CompositeKernel):
         given: Given = PLAIN,
         foreign: CustomWorkInputs | None = None,
     ) -> LaneResult:
-        """Train one lane with the personalization method. Return the shared updates and the new states."""
-        assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
-        run = partial(self._phases.train, clients, round, self._widen(given), foreign)
-        return self._apply_method(run, params, self._read(clients)[0], round)
+        """Train a group of clients with the personalization method.
 
-    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
-        """Train the lanes of several nodes with one call of the method, with the results of each lane alone."""
+        Return their shared updates and new personal states.
+        """
+        assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
+        run = partial(self._phases.train, clients, round, self._extend_to_full_model(given), foreign)
+        return self._apply_method(run, params, self._read_states(clients)[0], round)
+
+    def train_together(
+        self, lanes: Sequence[Lane], lane_adjustments: Sequence[Given], batcher: LaneBatcher
+    ) -> list[LaneResult]:
+        """Train several groups of clients with one call of the personalization method, with unchanged results."""
         trainers = [cast(PersonalTrainer, lane.kernel) for lane in lanes]
-        states = np.concatenate([one._read(lane.clients)[0] for one, lane in zip(trainers, lanes, strict=True)])
-        each = [lane.params if given.start is None else given.start for lane, given in zip(lanes, givens, strict=True)]
-        starts = each[0]
-        if any(start is not starts for start in each):
+        states = np.concatenate(
+            [trainer._read_states(lane.clients)[0] for trainer, lane in zip(trainers, lanes, strict=True)]
+        )
+        lane_starts = [
+            lane.params if given.start is None else given.start
+            for lane, given in zip(lanes, lane_adjustments, strict=True)
+        ]
+        starts = lane_starts[0]
+        if any(start is not starts for start in lane_starts):
             shapes = [(len(lane.clients), self.layout.total) for lane in lanes]
-            starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(each, shapes, strict=True)])
-        run = partial(self._phases.train_together, lanes, [*map(self._widen, givens)], streams)
+            starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(lane_starts, shapes, strict=True)])
+        run = partial(self._phases.train_together, lanes, [*map(self._extend_to_full_model, lane_adjustments)], batcher)
         result = self._apply_method(run, starts, states, lanes[0].round)
         return [result.at(rows) for rows in list_rows(lanes)]
 
     def _apply_method(
         self, run: Callable[[Phase], LaneResult], starts: Parameters, states: Rows, round: int
     ) -> LaneResult:
-        """Call the method's `train` for clients with the shared tensors `starts` and the states (C, s)."""
-        parts = self._states.unpack(states)
+        """Call the personalization method's `train`, given the clients' shared parameters and their personal states."""
+        parts = self._state_layout.unpack(states)
         start = self._assemble_starts(starts, parts[PRIVATE])
         lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._export)
         self.method.train(lane)
         result, parts = lane.finish()
-        states = self._states.pack(parts, len(states))
+        states = self._state_layout.pack(parts, len(states))
         # A sum is finite only if all its terms are, and it is faster to compute than a test of each term.
         if not isfinite(as_tensor(states).sum()):
-            raise PluginNonFiniteError(f"{self.method.method}: the client's personal parameters are not finite")
+            raise PluginNonFiniteError(
+                f"{self.method.method}: a client's personal parameters are not finite; lower the learning rate"
+            )
         return replace(result, personal=states)
 
-    def _read(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
-        """Return the clients' states (C, s), and which clients have one. The others get the initial state."""
-        places, rows = self.memory.read(clients)
+    def _read_states(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
+        """Return each client's personal state, and a mask of those that have one stored.
+
+        Others get the initial state.
+        """
+        positions, rows = self.memory.read(clients)
         seen = np.zeros(len(clients), bool)
-        seen[places] = True
-        if len(places) < len(clients):
-            stored, rows = rows, np.broadcast_to(self._states.initial, (len(clients), self.state_size)).copy()
-            rows[places] = stored
+        seen[positions] = True
+        if len(positions) < len(clients):
+            stored, rows = rows, np.broadcast_to(self._state_layout.initial, (len(clients), self.state_size)).copy()
+            rows[positions] = stored
         return rows, seen
 
     def _read_private(self, clients: Ids) -> Rows:
-        return self._states.unpack(self._read(clients)[0])[PRIVATE]
+        return self._state_layout.unpack(self._read_states(clients)[0])[PRIVATE]
 
-    def _assemble(self, shared: Parameters, private: Rows) -> Rows:
-        """Return whole models (C, d + b) from the clients' private tensors, and shared ones that may be common."""
+    def _assemble_models(self, shared: Parameters, private: Rows) -> Rows:
+        """Combine shared, private and frozen tensors into one full flat model per client."""
         whole = as_array(torch.empty((len(private), self.segments.whole.total), device=self._arrays.device))
         self.segments.put(whole, "shared", shared)
         self.segments.put(whole, "private", private)
@@ -231,16 +257,16 @@ class PersonalTrainer(Trainer, CompositeKernel):
         return whole
 
     def _assemble_starts(self, shared: Parameters, private: Rows) -> Rows:
-        """Like `_assemble`, but return a single model (d + b,) if it is the same for all clients."""
+        """Return the clients' full starting models: one row per client, or one vector if all are equal."""
         if self.segments.all_shared:
             return shared
         if shared.ndim == 1 and not private.shape[1]:
-            model: Rows = self._assemble(shared, private[:1])[0]
+            model: Rows = self._assemble_models(shared, private[:1])[0]
             return model
-        return self._assemble(shared, private)
+        return self._assemble_models(shared, private)
 
-    def _widen(self, given: Given) -> Given:
-        """Convert a strategy's training inputs to the whole model. They do not affect the other tensors."""
+    def _extend_to_full_model(self, given: Given) -> Given:
+        """Extend a strategy's training adjustments from the shared parameters to the full model, with zero padding."""
 
         def pad(rows: Rows) -> Rows:
             whole = np.zeros((*rows.shape[:-1], self.segments.whole.size), rows.dtype, like=rows)
@@ -248,8 +274,8 @@ class PersonalTrainer(Trainer, CompositeKernel):
             return whole
 
         if given is PLAIN:
-            return self._plain  # Streams compare the settings of lanes only if they are different objects.
-        given = replace(given, start=None, private=self._plain.private)
+            return self._default_adjustments  # Lanes that share this object are joined without a comparison.
+        given = replace(given, start=None, private=self._default_adjustments.private)
         if self.segments.all_shared:
             return given
         if given.pace is not None and given.pace.last is not None:
@@ -259,5 +285,5 @@ class PersonalTrainer(Trainer, CompositeKernel):
         return given if given.shift is None else replace(given, shift=pad(given.shift))
 
     def _export(self, rows: Rows) -> Rows:
-        """Return an array as the method gets it. A custom method gets a NumPy copy, which it may modify."""
+        """Prepare an array for the personalization method. A custom method gets a NumPy copy, which it may modify."""
         return np.array(deepcopy(rows)) if isinstance(self.method, PluginConfig) else rows

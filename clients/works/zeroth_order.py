@@ -30,13 +30,16 @@ Vector = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class ZerothOrderWork:
-    """Local work that estimates the gradient from S random directions per batch."""
+    """Local training without backpropagation: it estimates each gradient from loss differences in random directions.
+
+    `samples` is the number of directions per batch, and `epsilon` is the distance moved along each direction.
+    """
 
     samples: int
     epsilon: float
 
     def train(self, module: Any, batches: Any, start: Vector, round: int, rng: np.random.Generator, state: Any) -> Work:
-        """Take one step per batch, and return the slopes g of all steps as the scalars to send."""
+        """Take one zeroth-order step per batch. Return the estimated slope along each random direction, to be sent."""
         import torch
 
         slopes, losses = [], []
@@ -59,7 +62,7 @@ class ZerothOrderWork:
         return Work(scalars=np.array(slopes, np.float32), metrics=metrics)
 
     def restore(self, scalars: Vector, start: Vector, lr: float, rng: np.random.Generator) -> Vector:
-        """Rebuild the update (d,) from the slopes by drawing the same directions again."""
+        """Rebuild a client's update from the slopes that it sent, by drawing the same random directions again."""
         total = np.zeros(len(start), np.float32)
         for slope in scalars:
             total += slope * rng.standard_normal(len(start), np.float32)
@@ -76,11 +79,11 @@ class ZerothOrder(ClientWork):
     batches: ClassVar[int] = 1
 
     def build(self, folder: str, client: Any) -> ZerothOrderWork:
-        """Build the work from the options in the `client` section."""
+        """Create zeroth-order training from `client.samples` (default 8) and `client.epsilon` (default 0.001)."""
         return ZerothOrderWork(client.samples or 8, client.epsilon or 1e-3)
 
     def scalars(self, client: Any) -> int:
-        """Return the number of scalars that a client sends per round: S for each batch."""
+        """Return the number of scalars that a client sends per round: `client.samples` for each local step."""
         return (client.samples or 8) * (client.local_steps or 1)
 
     def problems_in(self, client: Any) -> Iterator[tuple[str, str]]:

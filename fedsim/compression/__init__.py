@@ -1,6 +1,6 @@
 """Codecs that compress what clients upload: `uplink: {codec: topk, k: 0.01, feedback: ef21}`.
 
-A module in this package that defines a `Codec` with a `codec` field is discovered automatically. Sums and memories use
+A module in this package that defines a `Codec` with a `codec` field is discovered automatically. The server aggregates
 the decoded vectors. `fedsim.clients.uplink` implements error feedback.
 """
 
@@ -17,8 +17,14 @@ from fedsim.core.config.tagged import OneOf
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the built-in codecs by their name in `uplink: {codec: ...}`.
+    """Return the built-in compression codecs.
 
+    Returns
+    -------
+    Each codec's config class, by the name that selects it in `uplink: {codec: ...}`.
+
+    Examples
+    --------
     >>> sorted(catalogue())
     ['float16', 'log', 'none', 'qsgd', 'randk', 'sign', 'topk']
     """

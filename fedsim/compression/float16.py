@@ -1,4 +1,4 @@
-"""The codec `float16`."""
+"""Compress client updates by rounding them to half precision (`codec: float16`)."""
 
 from __future__ import annotations
 

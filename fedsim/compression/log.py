@@ -1,4 +1,4 @@
-"""The codec `log`."""
+"""Compress client updates with logarithmic quantization (`codec: log`)."""
 
 from __future__ import annotations
 
@@ -30,16 +30,21 @@ class Log(Codec):
     """Bits per entry. Each additional bit halves the error."""
 
     def places(self, vector: Row) -> Row:
-        """Return the rounded, scaled logarithm p of each entry's magnitude. The entries must not be 0."""
-        most = 2 ** (self.bits - 2) - 1
-        found: Row = np.clip(np.rint(2.0 ** (self.bits - 5) * np.log(np.abs(vector, dtype=np.float64))), -most, most)
-        return found
+        """Return the quantization level of each entry: the rounded, scaled logarithm of its magnitude.
+
+        No entry may be 0.
+        """
+        max_level = 2 ** (self.bits - 2) - 1
+        levels: Row = np.clip(
+            np.rint(2.0 ** (self.bits - 5) * np.log(np.abs(vector, dtype=np.float64))), -max_level, max_level
+        )
+        return levels
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
         """Return the vector with each magnitude rounded to the nearest level of the logarithmic scale."""
-        found, some = np.zeros_like(vector), vector != 0
-        found[some] = np.sign(vector[some]) * np.exp(self.places(vector[some]) / 2.0 ** (self.bits - 5))
-        return found
+        quantized, nonzero = np.zeros_like(vector), vector != 0
+        quantized[nonzero] = np.sign(vector[nonzero]) * np.exp(self.places(vector[nonzero]) / 2.0 ** (self.bits - 5))
+        return quantized
 
     def nbytes(self, size: int) -> int:
         """Return the compressed size: `bits` per entry, rounded up to whole bytes."""

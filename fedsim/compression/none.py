@@ -1,4 +1,4 @@
-"""The codec `none`."""
+"""Send client updates without compression (`codec: none`)."""
 
 from __future__ import annotations
 

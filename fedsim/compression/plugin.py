@@ -21,14 +21,16 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     code = wrap_user_method(cls.code, str(plugin_ref.text))
 
     @wraps(cls.code)
-    def coding(self: Codec, vector: Row, chance: np.random.Generator) -> Row:
-        read: Row = code(self, vector, chance)
-        if np.shape(read) != np.shape(vector):
-            text = f"`code` returned shape {np.shape(read)}, expected {np.shape(vector)}"
+    def checked_compress(self: Codec, vector: Row, chance: np.random.Generator) -> Row:
+        decoded: Row = code(self, vector, chance)
+        if np.shape(decoded) != np.shape(vector):
+            text = f"`code` returned shape {np.shape(decoded)}, expected {np.shape(vector)}"
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
-        return read
+        return decoded
 
-    return build_plugin_config(extension_point, plugin_ref, "codec", cls, methods={"code": coding}, guard=CALLED)
+    return build_plugin_config(
+        extension_point, plugin_ref, "codec", cls, methods={"code": checked_compress}, guard=CALLED
+    )
 
 
 EXTENSION_POINT = ExtensionPoint(

@@ -1,4 +1,4 @@
-"""The codec `qsgd`."""
+"""Compress client updates with QSGD's unbiased stochastic quantization (`codec: qsgd`)."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ class Qsgd(Codec):
     """The number of positive levels s. 1 level takes 2 bits per entry, 7 take 4 bits, and 127 take 8 bits."""
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the quantized vector."""
-        wide = vector.astype(np.float64)
-        norm = vector.dtype.type(sqrt(float((wide * wide).sum())))
-        drawn = chance.random(len(vector))
+        """Round each entry at random to one of the two nearest quantization levels, so that the result is unbiased."""
+        as_float64 = vector.astype(np.float64)
+        norm = vector.dtype.type(sqrt(float((as_float64 * as_float64).sum())))
+        noise = chance.random(len(vector))
         if norm == 0:
             return np.zeros_like(vector)
-        level = np.floor(self.levels * (np.abs(wide) / float(norm)) + drawn)
+        level = np.floor(self.levels * (np.abs(as_float64) / float(norm)) + noise)
         level = np.minimum(level, self.levels)  # an entry can exceed the rounded norm
-        found: Row = (np.sign(vector) * (level * (float(norm) / self.levels))).astype(vector.dtype)
-        return found
+        quantized: Row = (np.sign(vector) * (level * (float(norm) / self.levels))).astype(vector.dtype)
+        return quantized
 
     def nbytes(self, size: int) -> int:
-        """Return 4 bytes for the norm plus the bytes for the levels."""
+        """Return the compressed size: 4 bytes for the norm, plus ceil(log2(2 * levels + 1)) bits per entry."""
         return VALUE_BYTES + ceil(size * ceil(log2(2 * self.levels + 1)) / 8)
 
     def variance(self, size: int) -> float:
-        """Return the variance bound omega = min(d/s^2, sqrt(d)/s), for d entries and s levels."""
+        """Return a bound on the relative variance of QSGD's error: min(size/levels^2, sqrt(size)/levels)."""
         return min(size / self.levels**2, sqrt(size) / self.levels)

@@ -1,4 +1,4 @@
-"""The codec `randk`."""
+"""Compress client updates by keeping k random entries (`codec: randk`)."""
 
 from __future__ import annotations
 
@@ -22,29 +22,32 @@ class RandK(Codec):
     codec: Literal["randk"] = "randk"
     unbiased: ClassVar[bool] = True
     k: Annotated[int, Ge(1)] | Annotated[float, Gt(0), Le(1)]
-    """The number of entries to keep (an integer), or their fraction (a float), which keeps max(1, floor(k d + 1/2))."""
+    """The number of entries to keep (an integer), or their fraction (a float), rounded to at least one entry."""
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the sampled entries times d/k, and zeros elsewhere."""
-        size, kept = len(vector), count_kept_entries(self.k, len(vector))
-        if kept >= size:
+        """Keep k random entries of the vector, multiplied by length / k so that the result is unbiased.
+
+        Zero the others.
+        """
+        size, num_kept = len(vector), count_kept_entries(self.k, len(vector))
+        if num_kept >= size:
             return vector
-        drawn = chance.choice(size, kept, replace=False, shuffle=False)  # the order does not matter
-        found = np.zeros_like(vector)
-        found[drawn] = vector[drawn] * vector.dtype.type(size / kept)
-        return found
+        indices = chance.choice(size, num_kept, replace=False, shuffle=False)  # the order does not matter
+        sparse = np.zeros_like(vector)
+        sparse[indices] = vector[indices] * vector.dtype.type(size / num_kept)
+        return sparse
 
     def nbytes(self, size: int) -> int:
         """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
-        kept = count_kept_entries(self.k, size)
-        return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
+        num_kept = count_kept_entries(self.k, size)
+        return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
     def whole(self, size: int) -> bool:
         """Return whether all entries are kept, so that compression is lossless."""
         return count_kept_entries(self.k, size) >= size
 
     def variance(self, size: int) -> float:
-        """Return the variance bound omega = d/k - 1, for k of d entries kept."""
+        """Return the relative variance of the compression error when k of `size` entries are kept: size / k - 1."""
         return size / count_kept_entries(self.k, size) - 1.0
 
     def fits(self, size: int) -> str | None:

@@ -1,4 +1,4 @@
-"""The codec `sign`."""
+"""Compress client updates to one sign bit per entry and a common scale (`codec: sign`)."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ class Sign(Codec):
     codec: Literal["sign"] = "sign"
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the signs times the mean magnitude."""
+        """Replace each entry of the vector with its sign times the mean absolute value of all entries."""
         scale = vector.dtype.type(np.abs(vector).sum(dtype=np.float64) / max(1, len(vector)))
-        found: Row = np.where(vector < 0, -scale, scale)
-        return found
+        compressed: Row = np.where(vector < 0, -scale, scale)
+        return compressed
 
     def nbytes(self, size: int) -> int:
         """Return 4 bytes for the scale plus one bit per entry."""
         return VALUE_BYTES + ceil(size / 8)
 
     def contraction(self, size: int) -> float:
-        """Return the contraction factor 1/d, for a vector with d entries."""
+        """Return the fraction of a vector's squared norm that sign compression always preserves: 1 / size."""
         return 1.0 / size

@@ -1,4 +1,4 @@
-"""The codec `topk`."""
+"""Compress client updates by keeping the k entries with the largest magnitude (`codec: topk`)."""
 
 from __future__ import annotations
 
@@ -24,31 +24,31 @@ class TopK(Codec):
 
     codec: Literal["topk"] = "topk"
     k: Annotated[int, Ge(1)] | Annotated[float, Gt(0), Le(1)]
-    """The number of entries to keep (an integer), or their fraction (a float), which keeps max(1, floor(k d + 1/2))."""
+    """The number of entries to keep (an integer), or their fraction (a float), rounded to at least one entry."""
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the k largest entries, and zeros elsewhere."""
-        kept = count_kept_entries(self.k, len(vector))
-        if kept >= len(vector):
+        """Keep the k entries of the vector that have the largest magnitude, and set the others to zero."""
+        num_kept = count_kept_entries(self.k, len(vector))
+        if num_kept >= len(vector):
             return vector
-        sizes = np.abs(vector)
-        least = np.partition(sizes, len(vector) - kept)[len(vector) - kept]
-        above = sizes > least
-        equal = np.flatnonzero(sizes == least)[: kept - int(above.sum())]  # ties fill the remaining places
+        magnitudes = np.abs(vector)
+        threshold = np.partition(magnitudes, len(vector) - num_kept)[len(vector) - num_kept]
+        above = magnitudes > threshold
+        equal = np.flatnonzero(magnitudes == threshold)[: num_kept - int(above.sum())]  # ties fill the remaining places
         above[equal] = True
         return np.where(above, vector, vector.dtype.type(0))
 
     def nbytes(self, size: int) -> int:
         """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
-        kept = count_kept_entries(self.k, size)
-        return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
+        num_kept = count_kept_entries(self.k, size)
+        return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
     def whole(self, size: int) -> bool:
         """Return whether all entries are kept, so that compression is lossless."""
         return count_kept_entries(self.k, size) >= size
 
     def contraction(self, size: int) -> float:
-        """Return the contraction factor k/d, for k of d entries kept."""
+        """Return the fraction of a vector's squared norm that top-k preserves in the worst case: k / size."""
         return count_kept_entries(self.k, size) / size
 
     def fits(self, size: int) -> str | None:

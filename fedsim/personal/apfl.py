@@ -61,5 +61,5 @@ class Apfl(PersonalMethod):
         return mixture
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
-        """Count two gradients for each step."""
+        """Return the number of gradients that each client computes per round: two for each local step."""
         return 2 * work.steps(counts)

@@ -58,5 +58,5 @@ class Ditto(PersonalMethod):
         return state["v"]
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
-        """Count the steps of both models."""
+        """Return the number of gradients that each client computes per round, for the personal and the global model."""
         return with_length(work, self.epochs, self.steps).steps(counts) + work.steps(counts)

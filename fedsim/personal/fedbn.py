@@ -25,11 +25,11 @@ class FedBn(PersonalMethod):
     method: Literal["fedbn"] = "fedbn"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Keep the normalization layers.
+        """Return the names of the normalization layers' tensors, which stay with each client.
 
         Raises
         ------
-        ScenarioError : the model has none.
+        ScenarioError : the model has no normalization layer.
         """
         if not model.normalization:
             raise ScenarioError(

@@ -49,5 +49,5 @@ class FedRep(PersonalMethod):
         lane.train("shared")
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
-        """Count the steps of both phases."""
+        """Return the number of gradients that each client computes per round, for training the head and the body."""
         return with_length(work, self.head_epochs, self.head_steps).steps(counts) + work.steps(counts)

@@ -31,7 +31,7 @@ class LocalOnly(PersonalMethod):
 
     @property
     def trains_offline(self) -> bool:
-        """Whether absent clients train too."""
+        """Whether clients also train in the rounds in which they do not take part."""
         return self.every_round
 
     def select_private(self, model: ModelParts) -> Collection[str]:

@@ -46,7 +46,7 @@ class PFedMe(PersonalMethod):
         return {"v": params}
 
     def train(self, lane: PersonalLane) -> None:
-        """Train w with the gradient of the Moreau envelope, lambda (w - v_i)."""
+        """In each local step, fit the personal model to the batch, then move the client's global model toward it."""
         mu = self.proximal_mu
         lane.state["v"] = lane.params.copy()
 
@@ -66,5 +66,5 @@ class PFedMe(PersonalMethod):
         return state["v"]
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
-        """Count the inner steps."""
+        """Return the number of gradients that each client computes per round: `inner_steps` for each local step."""
         return self.inner_steps * work.steps(counts)

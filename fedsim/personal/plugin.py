@@ -11,7 +11,7 @@ CALLED = ("problems", "select_private", "start")
 
 
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Validate a user's class and return its config class for `personal: {method: ...}`."""
+    """Validate a user's personalization class, and return its config class for `personal: {method: ...}`."""
     cls = check_subclass(extension_point, plugin_ref, PersonalMethod, "a method has no abstract methods")
     return build_plugin_config(extension_point, plugin_ref, "method", cls, guard=CALLED)
 

@@ -49,30 +49,35 @@ ORDERS: tuple[float, ...] = (
     512,
     1024,
 )
-"""The RDP orders that are tried. With little noise the best order is between 1 and 2."""
+"""The Renyi orders over which epsilon is minimized. With little noise, the best order is between 1 and 2."""
 TIGHT = 64
 """The largest index j in the bound for fixed-size sampling for which the tighter term is computed."""
 
 
 @lru_cache(maxsize=16)
 def _compute_round_rdp(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
-    """Return the RDP of one round at each of `ORDERS`."""
+    """Return the Renyi differential privacy (RDP) cost of one round, for each Renyi order that is tried."""
     unsampled = [order / (2 * ratio**2) for order in ORDERS]
     if share == 1.0:  # no amplification by sampling
         return tuple(unsampled)
     bound = _compute_poisson_rdp if sampling == "poisson" else _compute_fixed_size_rdp
     # Both bounds are valid, so use the smaller one.
-    return tuple(min(bound(order, share, ratio), most) for order, most in zip(ORDERS, unsampled, strict=True))
+    return tuple(
+        min(bound(order, share, ratio), unsampled_rdp) for order, unsampled_rdp in zip(ORDERS, unsampled, strict=True)
+    )
 
 
 def _log_binomial(order: int, k: Vector) -> Vector:
-    """Return log C(order, k)."""
-    found: Vector = gammaln(order + 1) - gammaln(k + 1) - gammaln(order - k + 1)
-    return found
+    """Return the logarithm of the binomial coefficient "order choose k"."""
+    logarithm: Vector = gammaln(order + 1) - gammaln(k + 1) - gammaln(order - k + 1)
+    return logarithm
 
 
 def _compute_poisson_rdp(order: float, share: float, ratio: float) -> float:
-    """Return the RDP of one round under Poisson sampling. Terms are added in log space, because they overflow."""
+    """Return the Renyi privacy cost of one round with Poisson sampling.
+
+    Terms are added in log space to avoid overflow.
+    """
     if order == int(order):
         k = np.arange(order + 1, dtype=np.float64)
         terms = (
@@ -89,7 +94,7 @@ def _compute_poisson_rdp(order: float, share: float, ratio: float) -> float:
 
 
 def _compute_fixed_size_rdp(order: float, share: float, ratio: float) -> float:
-    """Return the RDP of one round when a fixed number of clients is sampled without replacement."""
+    """Return the Renyi privacy cost of one round in which a fixed number of clients is sampled without replacement."""
     below, fraction = int(order), order - int(order)
     moment = _fixed_log_moment(below, share, ratio)
     if fraction:
@@ -98,15 +103,15 @@ def _compute_fixed_size_rdp(order: float, share: float, ratio: float) -> float:
 
 
 def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
-    """Return (order - 1) times the RDP of fixed-size sampling, at an integer order."""
+    """Return (order - 1) times the Renyi privacy cost of sampling a fixed number of clients, for an integer order."""
     if order == 1:
         return 0.0
     j = np.arange(2, order + 1, dtype=np.float64)
     terms = _log_binomial(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
     alternating = _compute_log_alternating_sums(ratio)
-    for place, one in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] belongs to j = 2
-        other = log(4) + (alternating[one // 2] + alternating[(one + 1) // 2]) / 2
-        terms[place] -= max(0.0, log(2) + one * (one - 1) / (2 * ratio**2) - other)
+    for index, term in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] belongs to j = 2
+        other = log(4) + (alternating[term // 2] + alternating[(term + 1) // 2]) / 2
+        terms[index] -= max(0.0, log(2) + term * (term - 1) / (2 * ratio**2) - other)
     if (second := 1 / ratio**2) < log(2):  # 4 (e^r - 1) is below 2 e^r
         terms[0] += log(2) + np.log(np.expm1(second)) - second
     return float(logsumexp(np.append(terms, 0.0)))  # 0.0 is log 1, the first term of the bound
@@ -114,26 +119,29 @@ def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
 
 @lru_cache(maxsize=16)
 def _compute_log_alternating_sums(ratio: float) -> tuple[float, ...]:
-    """Return log B(0), log B(2), ... log B(`TIGHT`). The terms nearly cancel, so they need 1000 digits."""
+    """Return the logarithms of the alternating binomial sums B(0), B(2), ..., B(64) in the bound of Wang et al. (2019).
+
+    The module docstring defines B. Its terms nearly cancel, so they are computed with 1000 digits.
+    """
     with localcontext() as context:
         context.prec = 1000
         moments = [(Decimal(i * (i - 1)) / (2 * Decimal(ratio) ** 2)).exp() for i in range(TIGHT + 1)]
-        found = [0.0]
-        for many in range(2, TIGHT + 1, 2):
+        log_sums = [0.0]
+        for length in range(2, TIGHT + 1, 2):
             # the first factor is (-1)^i
-            total = sum((1 - i % 2 * 2) * comb(many, i) * moments[i] for i in range(many + 1))
-            found.append(float(Decimal(total).ln()))
-        return tuple(found)
+            total = sum((1 - i % 2 * 2) * comb(length, i) * moments[i] for i in range(length + 1))
+            log_sums.append(float(Decimal(total).ln()))
+        return tuple(log_sums)
 
 
 def compute_epsilon(sampling: Sampling, share: float, ratio: float, rounds: int, delta: float) -> float:
-    """Return an upper bound on epsilon after a number of rounds.
+    """Return an upper bound on the differential privacy parameter epsilon after a number of rounds.
 
     Parameters
     ----------
     sampling : how the clients of a round are sampled.
-    share : the sampling rate q, in (0, 1].
-    ratio : the standard deviation of the noise divided by the sensitivity of the sum.
+    sampling_rate : the probability that a client takes part in a round, in (0, 1].
+    noise_multiplier : the standard deviation of the noise divided by the sensitivity of the sum.
     rounds : the number of rounds.
     delta : the delta of (epsilon, delta) differential privacy.
 
@@ -141,15 +149,13 @@ def compute_epsilon(sampling: Sampling, share: float, ratio: float, rounds: int,
     --------
     >>> compute_epsilon("poisson", 0.1, 1.0, 0, 1e-5)
     0.0
-    >>> round(compute_epsilon("poisson", 1.0, 2.0, 1, 1e-5), 3) < round(
-    ...     compute_epsilon("poisson", 1.0, 1.0, 1, 1e-5), 3
-    ... )
+    >>> compute_epsilon("poisson", 1.0, 2.0, 1, 1e-5) < compute_epsilon("poisson", 1.0, 1.0, 1, 1e-5)
     True
     """
     if rounds == 0:
         return 0.0
-    found = [
+    epsilons = [
         rounds * rdp + log1p(-1 / order) - log(order * delta) / (order - 1)
         for order, rdp in zip(ORDERS, _compute_round_rdp(sampling, share, ratio), strict=True)
     ]
-    return max(0.0, min(found))
+    return max(0.0, min(epsilons))

@@ -10,14 +10,14 @@ _MARGIN = 1 - 2.0**-22
 
 
 def clip_rows(deltas: npt.NDArray[np.float32], bound: float) -> None:
-    """Scale each row of `deltas` (C, d) whose norm exceeds `bound` by bound / norm, in place.
+    """Clip client updates in place: scale each row of `deltas` whose L2 norm exceeds `bound` down to that norm.
 
-    This is the clipping of McMahan et al. 2018, algorithm 1. Shorter rows and rows that are not finite stay bitwise
-    the same. Each norm is computed in float64 from its own row, so it does not depend on the other clients.
+    This is the clipping of McMahan et al. 2018, algorithm 1. Shorter rows and rows that are not finite stay bitwise the
+    same. Each norm is computed in float64 from its own row, so it does not depend on the other clients.
 
     >>> rows = np.array([[3.0, 4.0], [0.3, 0.4]], np.float32)
     >>> clip_rows(rows, 1.0)
-    >>> rows.round(6).tolist() == np.array([[0.6, 0.8], [0.3, 0.4]], np.float32).round(6).tolist()
+    >>> np.allclose(rows, [[0.6, 0.8], [0.3, 0.4]])
     True
     """
     norms = np.sqrt(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))

@@ -15,7 +15,7 @@ from fedsim.core.sums import Sums
 
 @dataclass(frozen=True)
 class SumNoise:
-    """Add N(0, deviation^2 I) to the sum of a round. The noise depends only on the seed and the round.
+    """Adds Gaussian noise to the sum of a round's client updates. The noise depends only on the seed and the round.
 
     >>> import numpy as np
     >>> once, again = (SumNoise(1, 2.0).add_noise({"update": np.zeros(3)}, 5)["update"] for _ in range(2))
@@ -25,10 +25,10 @@ class SumNoise:
 
     seed: int
     deviation: float
-    """Standard deviation of each entry, in the units of the sum: a parameter times a client's coefficient."""
+    """The standard deviation of the noise that is added to each entry of the weighted sum of updates."""
 
     def add_noise(self, sums: Sums, round: int) -> Sums:
-        """Return the sum plus the round's noise, drawn and added in float64."""
+        """Return the sum of the clients' updates with this round's Gaussian noise added, in float64."""
         ((name, total),) = sums.items()  # only FedAvg supports noise, and it requests one sum
         draws = rng.stream(self.seed, "server noise", round).standard_normal(len(total))
         return {name: total + self.deviation * draws}

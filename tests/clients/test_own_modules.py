@@ -124,7 +124,7 @@ def pruned(features: int, classes: int) -> nn.Module:
         (Normalised(dropout=0.5, buffers="frozen"), "sequential", "it draws random numbers"),
         (Normalised(dropout=0.0, buffers="frozen"), "vmap", "client.lane_bytes"),
         (Layers(which="softmax-over-batch"), "sequential", "the examples of a batch affect each other"),
-        (Written(make=Branching), "sequential", "torch.func cannot map it over clients"),
+        (Written(make=Branching), "sequential", "torch.func.vmap"),
         (Written(make=lambda f, c: nn.Sequential(nn.Flatten(), nn.Linear(f, c))), "stack", "client.lane_bytes"),
         (
             Written(

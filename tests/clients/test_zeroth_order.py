@@ -161,7 +161,7 @@ def test_what_does_not_go_with_scalars_is_rejected(changes: dict[str, Any], text
 
 def test_buffers_that_would_travel_beside_the_numbers_are_rejected_before_the_run() -> None:
     scenario = from_dict(WORLD)
-    with pytest.raises(ScenarioError, match=r"client\.work: .* write model\.buffers: frozen"):
+    with pytest.raises(ScenarioError, match=r"client\.work: .*model\.buffers: frozen"):
         build(replace(scenario, model=Normalised()))
     build(replace(scenario, model=Normalised(buffers="frozen")))
 

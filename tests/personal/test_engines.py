@@ -48,7 +48,7 @@ def test_lanes_of_several_nodes_give_the_same_bits_together_and_alone(method, tm
     assert len(joined) == 2  # Round 2 has only one node.
     monkeypatch.setattr(
         LaneResults,
-        "_train_window",
+        "_train_next_lanes",
         lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].training_inputs)},
     )
     assert_same_bits(together, run_file(tmp_path, scenario))
