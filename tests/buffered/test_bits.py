@@ -69,7 +69,7 @@ def bits(run):
         ("fedar", "fedar", {}),
     ],
 )
-def test_without_delay_the_result_is_the_synchronous_one(synchronous, buffered, more, tmp_path):
+def test_zero_delay_equals_synchronous_training(synchronous, buffered, more, tmp_path):
     scenario = DIGITS | {"rounds": 4, "participation": {"kind": "uniform", "size": 14}} | more
     process = build(read(scenario, {})).process
     arrivals = [[[int(client), version] for client in process.cohort(version + 1)[::-1]] for version in range(4)]
@@ -79,7 +79,7 @@ def test_without_delay_the_result_is_the_synchronous_one(synchronous, buffered, 
     assert found.summary["params_sha256"] == expected.summary["params_sha256"]
 
 
-def test_a_server_that_refills_after_a_step_of_all_clients_is_synchronous(tmp_path):
+def test_refill_after_full_step_equals_synchronous_training(tmp_path):
     scenario = DIGITS | {"rounds": 3, "devices": {"steps_per_s": {"law": "lognormal", "median": 10, "sigma": 1}}}
     server = {"kind": "buffered", "buffer": 23, "refill": "step"}
     expected = fedsim.run(scenario, out=tmp_path / "rounds")
@@ -107,14 +107,14 @@ def test_ray_equals_serial(case, cluster, tmp_path):
 
 
 @pytest.mark.parametrize("case", cases("ca2fl", "scaffold", "ace"))
-def test_neither_rounds_nor_checkpoints_change_the_result(case, tmp_path):
+def test_resumed_run_equals_uninterrupted_run(case, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     fedsim.run(scenario | {"rounds": 5, "checkpoint": {"every": 5}}, out=tmp_path / "short")
     assert bits(fedsim.resume(tmp_path / "short", rounds=12)) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
 
 
 @pytest.mark.parametrize("case", cases("ca2fl"))
-def test_an_interrupt_after_the_nodes_have_worked_changes_nothing(case, tmp_path):
+def test_resume_after_interrupt_gives_identical_results(case, tmp_path):
     def interrupt(phase, round):
         if (phase, round) == ("step", 6):
             os.kill(os.getpid(), signal.SIGINT)
@@ -139,7 +139,7 @@ execute(read(sys.argv[1], {}), out=sys.argv[2], at=kill)
 
 
 @pytest.mark.slow
-def test_a_kill_with_work_in_flight_changes_nothing(tmp_path):
+def test_resume_after_kill_gives_identical_results(tmp_path):
     scenario = ASYNCHRONOUS | CASES["ca2fl"] | {"checkpoint": {"every": 3}}
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(scenario))
     command = [sys.executable, "-c", KILLED, str(tmp_path / "run.yaml"), str(tmp_path / "killed")]
@@ -147,7 +147,7 @@ def test_a_kill_with_work_in_flight_changes_nothing(tmp_path):
     assert bits(fedsim.resume(tmp_path / "killed")) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
 
 
-def test_clients_in_flight_share_lanes_with_a_buffer_of_one_and_learn_the_same(monkeypatch, tmp_path):
+def test_jobs_in_flight_are_batched_with_buffer_size_one(monkeypatch, tmp_path):
     sizes, train = [], LaneKernel.train
 
     def count(self, params, clients, *args, **kwargs):
@@ -170,7 +170,7 @@ def test_clients_in_flight_share_lanes_with_a_buffer_of_one_and_learn_the_same(m
 
 
 @pytest.mark.parametrize("lane", [1, "auto"])
-def test_two_jobs_of_a_client_from_one_version_draw_different_batches(lane, tmp_path):
+def test_two_jobs_of_one_client_draw_different_batches(lane, tmp_path):
     scenario = DIGITS | {"rounds": 1, "client": {"local_steps": 1, "batch_size": 2, "lane": lane}}
     run = fedsim.run(scenario | {"server": {"kind": "buffered", "arrivals": [[[0, 0], [0, 0]]]}}, out=tmp_path / "run")
     assert run.rounds.query("metric == 'update_variance'")["value"].item() > 0

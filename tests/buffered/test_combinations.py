@@ -20,7 +20,7 @@ METHODS = sorted(set(lazy_catalogue("fedsim.personal", "method")()) - {"fedbn"})
 
 
 @pytest.mark.parametrize("method", [name if name == "fedper" else pytest.param(name, marks=FULL) for name in METHODS])
-def test_personalization_is_synchronous_without_delay_and_resumes_with_it(method, tmp_path):
+def test_personalization_matches_synchronous_run_and_resumes(method, tmp_path):
     scenario = DIGITS | SMALL | {"rounds": 3, "personal": {"method": method}}
     undelayed = {"server": {"kind": "buffered", "buffer": 6, "refill": "step"}}
     expected, found = (fedsim.run(scenario | more, out=tmp_path / str(k)) for k, more in enumerate(({}, undelayed)))
@@ -37,7 +37,7 @@ RULES = [name for name, kind in strategies.catalogue().items() if issubclass(kin
 
 @FULL
 @pytest.mark.parametrize("name", sorted(set(RULES) - {"scaffnew", "fedawe", "fedpbc"}))
-def test_every_rule_with_a_meaning_runs_and_its_running_mean_stays_exact(name, tmp_path):
+def test_every_supported_rule_runs_without_running_mean_drift(name, tmp_path):
     rule = strategies.catalogue()[name]()
     strategy = {"name": name} | ({"probabilities": "estimated"} if rule.needs_probabilities() else {})
     run = fedsim.run(ASYNCHRONOUS | {"strategy": strategy, "memory": {"audit": 4}}, out=tmp_path / "run")
@@ -63,7 +63,7 @@ def test_custom_training_sees_its_state_from_earlier_in_the_same_buffer(tmp_path
     assert fedsim.run(scenario, out=tmp_path / "run").rounds.query("metric == 'train_loss'")["value"].tolist() == [2, 4]
 
 
-def test_a_job_that_fails_ahead_of_time_is_reported_when_it_arrives(tmp_path):
+def test_job_that_fails_early_is_reported_on_arrival(tmp_path):
     scenario = {
         "name": "overflow",
         "data": {"dataset": "quadratic", "centers": [[0.0], [1e18]], "curvature": [1.0, 1e30]},
@@ -90,7 +90,7 @@ def test_runs_in_a_study_equal_single_runs_and_verify(tmp_path):
     assert main(["verify", str(tmp_path / "fedbuff")]) == 0
 
 
-def test_a_probe_changes_no_result(tmp_path):
+def test_probe_does_not_change_results(tmp_path):
     scenario = ASYNCHRONOUS | {"rounds": 6, "strategy": {"name": "fedasync"}}
     probed = fedsim.run(scenario | {"probe": {"every": 3, "draws": 8}}, out=tmp_path / "probed")
     assert probed.summary["probe"]["this"]["variance"] > 0
@@ -99,7 +99,7 @@ def test_a_probe_changes_no_result(tmp_path):
 
 @FULL
 @pytest.mark.ray
-def test_flowers_engine_equals_serial(tmp_path):
+def test_flower_engine_equals_serial(tmp_path):
     scenario = ASYNCHRONOUS | {"rounds": 6}
     (tmp_path / "flower.json").write_text(json.dumps(scenario | {"engine": {"kind": "flower"}}))
     done = commands.fedsim("run", tmp_path / "flower.json", "--out", tmp_path / "flower")

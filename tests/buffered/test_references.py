@@ -14,7 +14,7 @@ REFERENCES = json.loads(Path(__file__).with_name("references.json").read_text())
 
 
 @pytest.mark.parametrize("case", REFERENCES["cases"].values(), ids=REFERENCES["cases"])
-def test_the_models_are_those_of_the_reference(case, tmp_path):
+def test_models_match_reference_implementations(case, tmp_path):
     scenario = REFERENCES["scenario"] | {"server": case["server"], "strategy": case["strategy"]}
     run = fedsim.run(scenario, out=tmp_path / "run")
     np.testing.assert_allclose(run.rounds.query("metric == 'params_norm'")["value"], case["norms"], rtol=2e-6)

@@ -45,18 +45,18 @@ def metric(run, name):
     return run.rounds.query("metric == @name")["value"].tolist()
 
 
-def test_equal_speeds_give_turns_in_order():
+def test_equally_fast_clients_arrive_in_order():
     assert pairs(scenario(), 6) == [[(0, 0)], [(1, 0)], [(2, 0)], [(0, 1)], [(1, 2)], [(2, 3)]]
 
 
-def test_a_place_is_refilled_at_the_arrival_or_after_the_step():
+def test_client_is_replaced_on_arrival_or_after_step():
     at_arrival, after_step = (
         pairs(scenario(2, server={"buffer": 2, "refill": when}), 2) for when in ("arrival", "step")
     )
     assert (at_arrival[1], after_step[1]) == ([(0, 0), (1, 1)], [(0, 1), (1, 1)])
 
 
-def test_only_idle_and_available_clients_start_and_no_place_stays_free_needlessly():
+def test_only_idle_available_clients_start_and_concurrency_stays_full():
     settings = scenario(12, server={"buffer": 2, "concurrency": 5, "round_s": 0.7}, devices=LOGNORMAL)
     settings |= {"participation": {"kind": "bernoulli", "probabilities": 0.3}, "faults": {"crash": 0.2}}
     process, found = build(read(settings, {})).process, steps(settings, 100)
@@ -70,7 +70,7 @@ def test_only_idle_and_available_clients_start_and_no_place_stays_free_needlessl
     assert 0.1 < np.mean([job.loss == "crash" for job in jobs]) < 0.3
 
 
-def test_free_places_go_to_all_clients_equally_often():
+def test_clients_are_dispatched_equally_often():
     clients = [pair[0][0] for pair in pairs(scenario(5, server={"concurrency": 1}), 5000)]
     assert np.bincount(clients) == pytest.approx([1000] * 5, abs=100)
 
@@ -88,20 +88,20 @@ def test_max_staleness_drops_late_updates_and_their_versions(tmp_path):
     assert (metric(kept, "model_versions")[:5], metric(dropped, "model_versions")[:4]) == ([1] * 5, [1, 1, 0, 0])
 
 
-def test_a_deadline_frees_the_place_of_a_slow_client():
+def test_deadline_drops_slow_client():
     found = steps(scenario(2, devices={"steps_per_s": [1.0, 0.1], "deadline_s": 2.5}), 8)
     assert {job.client for step in found for job in step.arrived} == {0}
     assert [job.end_s for step in found for job in step.dropped] == [2.5, 5.0, 7.5]
 
 
-def test_crashed_clients_free_their_places_and_the_buffer_still_fills(tmp_path):
+def test_buffer_fills_although_clients_crash(tmp_path):
     settings = scenario(6, server={"buffer": 3, "concurrency": 2}, faults={"crash": 0.5}, on_client_error="drop")
     run = fedsim.run(settings, out=tmp_path / "run")
     assert metric(run, "cohort_size") == [3] * 8
     assert sum(metric(run, "num_crashed")) > 8
 
 
-def test_strategies_share_a_schedule_unless_their_messages_differ(tmp_path):
+def test_strategies_share_schedule_unless_message_sizes_differ(tmp_path):
     settings = scenario(9, server={"buffer": 2}, devices=LOGNORMAL | {"up_bytes_per_s": 2.0}, rounds=20)
     comparison = fedsim.compare(
         settings, ["fedbuff", "ace", "scaffold"], seeds=1, out=tmp_path / "compared", parallel=1
@@ -110,7 +110,7 @@ def test_strategies_share_a_schedule_unless_their_messages_differ(tmp_path):
     assert hashes["fedbuff"] == hashes["ace"] != hashes["scaffold"]
 
 
-def test_a_written_schedule_and_its_list_replay_the_run(tmp_path, capsys):
+def test_saved_and_listed_schedules_reproduce_run(tmp_path, capsys):
     settings = scenario(9, server={"buffer": 2, "concurrency": 6, "max_staleness": 3}, devices=LOGNORMAL, rounds=15)
     settings |= {"data": {"dataset": "digits", "clients": 9}, "model": {"name": "linear"}, "on_client_error": "drop"}
     (tmp_path / "timed.yaml").write_text(yaml.safe_dump(settings | {"faults": {"message_loss": 0.2}}))
@@ -132,7 +132,7 @@ def test_a_written_schedule_and_its_list_replay_the_run(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("damage", ["client", "version", "step_s", "truncated", "absent", "population"])
-def test_a_damaged_file_is_rejected(damage, tmp_path):
+def test_damaged_schedule_file_is_rejected(damage, tmp_path):
     file = tmp_path / "schedule.npz"
     (tmp_path / "timed.yaml").write_text(yaml.safe_dump(scenario()))
     main(["schedule", str(tmp_path / "timed.yaml"), "--out", str(file)])
@@ -176,7 +176,7 @@ IMPOSSIBLE = [
 
 
 @pytest.mark.parametrize(("key", "settings"), IMPOSSIBLE)
-def test_an_impossible_scenario_is_rejected_before_training(key, settings, tmp_path, capsys, monkeypatch):
+def test_impossible_scenario_is_rejected_before_training(key, settings, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(simulated, "MAX_FRUITLESS_EVENTS", 100)
     (tmp_path / "bad.yaml").write_text(yaml.safe_dump(settings))
     assert main(["run", str(tmp_path / "bad.yaml"), "--out", str(tmp_path / "run")]) == 2
@@ -207,7 +207,7 @@ def test_validate_reports_settings_that_do_not_fit_the_server(settings, code, ke
     assert [line.split(": ")[1] for line in capsys.readouterr().err.splitlines()] == ([key] if key else [])
 
 
-def test_the_plan_counts_the_versions_that_the_run_keeps(tmp_path):
+def test_plan_predicts_number_of_model_versions(tmp_path):
     settings = scenario(20, server={"buffer": 2, "concurrency": 12}, devices=LOGNORMAL, rounds=40)
     need = next(
         need for need in estimate_run(read(settings, {}), probe_rounds=0).needs if need.name == "model versions"
@@ -216,7 +216,7 @@ def test_the_plan_counts_the_versions_that_the_run_keeps(tmp_path):
     assert need.count == 4 * (kept + 1) <= 4 * 13
 
 
-def test_the_default_server_changes_no_hash():
+def test_default_server_does_not_change_scenario_hash():
     from fedsim.scenario import scenario_hash
 
     absent = {key: value for key, value in scenario().items() if key != "server"}

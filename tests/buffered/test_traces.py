@@ -35,7 +35,7 @@ def trace(text, rounds, folder):
 
 @pytest.mark.parametrize("server", [LISTED, TIMED], ids=["listed", "timed"])
 @pytest.mark.parametrize("strategy", TRACES)
-def test_trace(strategy, server, tmp_path):
+def test_model_matches_hand_calculation(strategy, server, tmp_path):
     assert trace(f"{TWO}{server}\nstrategy: {strategy}", 4, tmp_path) == pytest.approx(TRACES[strategy], abs=1e-6)
 
 
@@ -60,7 +60,7 @@ def test_ca2fl_without_delay(over, expected, tmp_path):
 
 
 @pytest.mark.parametrize("lane", [1, "auto"])
-def test_a_client_twice_in_a_buffer_renews_its_memory_between_its_updates(lane, tmp_path):
+def test_client_twice_in_buffer_updates_its_memory_in_between(lane, tmp_path):
     server = "server: {kind: buffered, buffer: 2, arrivals: [[[0, 0], [1, 0]], [[0, 0], [0, 1]], [[0, 2], [1, 2]]]}"
     x1 = 1 + (-0.19 + 1.53) / 2
     x2 = x1 + (-0.19 + 1.53) / 2 + ((-0.19 + 0.19) + (-0.19 * x1 + 0.19)) / 2
@@ -69,7 +69,7 @@ def test_a_client_twice_in_a_buffer_renews_its_memory_between_its_updates(lane, 
     assert trace(text, 3, tmp_path) == pytest.approx([x1, x2, x3], abs=1e-6)
 
 
-def test_a_job_has_the_learning_rate_of_its_dispatch(tmp_path):
+def test_job_uses_learning_rate_at_dispatch(tmp_path):
     text = TWO.replace("local_steps: 2, lr: 0.1", "local_steps: 1, lr: 0.1, lr_decay: 0.5") + LISTED
     x2 = 0.9 - 0.05 * 0.9
     x3 = x2 + 0.1 * 3 * (4 - 1)
@@ -103,13 +103,13 @@ ENDS = [
     ("lr", "rounds", "error"), [(0.01, 600, 0.05), pytest.param(0.001, 8000, 0.01, marks=pytest.mark.full)]
 )
 @pytest.mark.parametrize(("strategy", "end"), ENDS)
-def test_bias_by_speed(strategy, end, lr, rounds, error, tmp_path):
+def test_unequal_speeds_bias_the_final_model(strategy, end, lr, rounds, error, tmp_path):
     client = {"local_steps": 1, "lr": lr}
     run = fedsim.run(BY_SPEED | {"strategy": strategy, "client": client, "rounds": rounds}, out=tmp_path / "run")
     assert run.rounds.query("metric == 'params_norm'")["value"].tail(4).mean() == pytest.approx(end, abs=error)
 
 
-def test_the_probe_finds_the_bias_and_variance_of_unequal_speeds(tmp_path):
+def test_probe_measures_bias_and_variance_of_unequal_speeds(tmp_path):
     """The model stays at 1, where the updates are -0.1 and 0.9. Three of four buffers hold the first."""
     strategy = {"name": "fedbuff", "staleness": "constant", "server_lr": 0.0}
     settings = {"strategy": strategy, "client": {"local_steps": 1, "lr": 0.1}, "probe": {"every": 10, "draws": 400}}
@@ -132,20 +132,20 @@ def test_the_probe_finds_the_bias_and_variance_of_unequal_speeds(tmp_path):
     ],
     ids=["function", "class"],
 )
-def test_a_plugin_as_staleness_weight(source, tmp_path):
+def test_plugin_can_define_staleness_weight(source, tmp_path):
     (tmp_path / "weight.py").write_text(source)
     text = f"{TWO}{LISTED}\nstrategy: {{name: fedbuff, staleness: {{kind: './weight.py:Weight', power: 0.5}}}}"
     assert trace(text, 4, tmp_path) == pytest.approx([0.81, 0.6561, 1.53944591, 1.45129869], abs=1e-6)
 
 
 @pytest.mark.parametrize("result", ["float('nan')", "-1.0", "'one'", "[1, 2]", "1 / 0"])
-def test_a_plugin_that_returns_no_weight_is_reported_with_its_file(result, tmp_path):
+def test_invalid_staleness_weight_is_reported_with_plugin_file(result, tmp_path):
     (tmp_path / "weight.py").write_text(f"def weigh(tau):\n    return {result}\n")
     with pytest.raises(FedsimError, match=r"weight\.py"):
         trace(f"{TWO}{LISTED}\nstrategy: {{name: fedbuff, staleness: './weight.py:weigh'}}", 1, tmp_path)
 
 
-def test_the_probe_finds_the_error_of_a_delay(tmp_path):
+def test_probe_measures_staleness_error(tmp_path):
     """In step 3, client 1 arrives from the model 1, and the current model is 0.6561."""
     (tmp_path / "two.yaml").write_text(
         f"{TWO}{LISTED}\nrounds: 3\nprobe: {{every: 1, draws: 4}}\nstrategy: {{name: fedbuff}}"

@@ -45,7 +45,7 @@ def app(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_absent_nodes_are_not_seen_and_rounds_are_written_down(app: Path) -> None:
+def test_app_sees_only_available_nodes_and_rounds_are_recorded(app: Path) -> None:
     told, rows = run(app, "one")
     again, same = run(app, "two")
     assert (told, rows) == (again, same)
@@ -66,12 +66,12 @@ def test_absent_nodes_are_not_seen_and_rounds_are_written_down(app: Path) -> Non
 
 @pytest.mark.full
 @pytest.mark.ray
-def test_on_two_hosts_the_same_nodes_are_seen_with_the_same_result(app: Path) -> None:
+def test_two_hosts_give_same_participants_and_results(app: Path) -> None:
     assert run(app, "hosts", "--hosts", "2") == run(app, "here")
 
 
 @pytest.mark.slow
-def test_a_server_that_waits_for_more_nodes_lets_time_pass(tmp_path: Path) -> None:
+def test_waiting_for_more_nodes_advances_availability(tmp_path: Path) -> None:
     app = write(tmp_path / "app", BODY.replace("LEAST", "2"))
     cohorts = "{kind: schedule, cohorts: [[0], [1, 2], [3], [0, 1, 3], [2, 3], [0, 2]]}"
     _, rows = run(app, "run", world=cohorts)
@@ -85,7 +85,7 @@ def test_a_server_that_waits_for_more_nodes_lets_time_pass(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_participation_that_is_none_is_rejected_in_the_words_of_a_scenario(app: Path) -> None:
+def test_invalid_participation_is_rejected_with_suggestion(app: Path) -> None:
     done = ours(app, "--participation", "{kind: bernouli, probabilities: 0.5}")
     assert done.returncode == 2
     assert "did you mean 'bernoulli'?" in done.stderr
@@ -98,7 +98,7 @@ class Alternating:
         return np.array([0, 1] if round % 2 else [2, 3])
 
 
-def test_a_round_is_the_strategys_own_and_ends_when_the_next_begins() -> None:
+def test_round_ends_when_strategy_configures_next_round() -> None:
     heard: list[ObservedRound] = []
     world = AppParticipation(Alternating(), heard.append)
 
@@ -136,7 +136,7 @@ def main(grid, context):
 
 
 @pytest.mark.slow
-def test_a_strategy_of_ours_begins_with_who_is_there_and_anew_with_other_arrays(tmp_path: Path) -> None:
+def test_fedsim_strategy_uses_available_nodes_and_can_restart(tmp_path: Path) -> None:
     folder = write(tmp_path / "app", OURS)
     told, rows = run(folder, "run", world="{kind: uniform, size: 2}")  # all four are never there at once
     assert told == ["[2.0]", "[102.0]"]

@@ -82,12 +82,12 @@ def said(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     return ours(write(tmp_path_factory.mktemp("words"), WORDS, "strategies"), "--hosts", request.param)
 
 
-def test_what_clients_print_and_log_is_seen(said: subprocess.CompletedProcess[str]) -> None:
+def test_client_prints_and_logs_are_shown(said: subprocess.CompletedProcess[str]) -> None:
     assert [f"printed by {number}" in said.stdout for number in range(4)] == [True] * 4
     assert [f"logged by {number}" in said.stderr for number in range(4)] == [True] * 4
 
 
-def test_lines_of_two_hosts_do_not_cut_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_lines_of_two_hosts_do_not_interleave(monkeypatch: pytest.MonkeyPatch) -> None:
     class Slow(io.StringIO):
         def write(self, text: str, /) -> int:
             time.sleep(0.01)  # another host's thread would write now
@@ -104,7 +104,7 @@ def test_lines_of_two_hosts_do_not_cut_each_other(monkeypatch: pytest.MonkeyPatc
     assert sorted(out.getvalue().splitlines()) == ["printed by 0"] * 3 + ["printed by 1"] * 3
 
 
-def test_a_failure_is_reported_with_the_frames_of_the_app(said: subprocess.CompletedProcess[str]) -> None:
+def test_client_failure_is_reported_with_app_traceback(said: subprocess.CompletedProcess[str]) -> None:
     fine, raised, left, returned = results(said)
     assert fine == "fine"
     assert "in query" in raised
@@ -117,13 +117,13 @@ def test_a_failure_is_reported_with_the_frames_of_the_app(said: subprocess.Compl
 
 
 @pytest.mark.parametrize("hosts", ["0", pytest.param("2", marks=[pytest.mark.ray, pytest.mark.full])])
-def test_a_strategy_that_wants_more_nodes_than_there_are_ends_with_the_reason(hosts: str, tmp_path: Path) -> None:
+def test_too_few_nodes_for_strategy_exits_with_code_2(hosts: str, tmp_path: Path) -> None:
     done = ours(write(tmp_path, NEEDY), "--nodes", "1", "--hosts", hosts)
     assert done.returncode == 2
     assert "--nodes 2" in done.stderr
 
 
-def test_an_older_app_that_wants_more_nodes_than_there_are_ends_with_the_reason(tmp_path: Path) -> None:
+def test_too_few_nodes_for_legacy_app_exits_with_code_2(tmp_path: Path) -> None:
     done = ours(write(tmp_path, LEGACY))
     assert done.returncode == 2
     assert "--nodes 6" in done.stderr
@@ -141,7 +141,7 @@ def test_an_older_app_that_wants_more_nodes_than_there_are_ends_with_the_reason(
         ),
     ],
 )
-def test_a_package_may_have_any_name(package: str, hosts: str, tmp_path: Path) -> None:
+def test_app_package_may_have_any_name(package: str, hosts: str, tmp_path: Path) -> None:
     app = write(tmp_path, HELLO.format(package=package), package)
     (app / package / "other.py").write_text("WORD = 'its own'\n")
     assert results(ours(app, "--hosts", hosts, cwd=tmp_path.parent)) == ["{'its own'}"]
@@ -156,14 +156,14 @@ def test_a_package_may_have_any_name(package: str, hosts: str, tmp_path: Path) -
         ("no.toml", ["no.toml: cannot be read: "]),
     ],
 )
-def test_a_wrong_option_of_the_app_is_reported_as_such(given: str, said: list[str], tmp_path: Path) -> None:
+def test_invalid_run_config_exits_with_code_2(given: str, said: list[str], tmp_path: Path) -> None:
     done = ours(write(tmp_path, NEEDY), "--run-config", given)
     assert done.returncode == 2
     assert all(f"--run-config: {text}" in done.stderr for text in said)
     assert "pyproject" not in done.stderr
 
 
-def test_a_half_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_client_app_is_named(tmp_path: Path) -> None:
     app = write(tmp_path, NEEDY)
     project = app / "pyproject.toml"
     project.write_text(project.read_text().replace('"pkg.both:client"', '"pkg.nowhere:client"'))
@@ -172,7 +172,7 @@ def test_a_half_that_is_not_there_is_named(tmp_path: Path) -> None:
     assert re.fullmatch(rf"{re.escape(str(project))}: clientapp: .*pkg\.nowhere.*", done.stderr.strip())
 
 
-def test_seeding_gives_the_draws_of_a_plain_seed_at_a_fraction_of_its_cost() -> None:
+def test_seed_generators_matches_manual_seed_and_is_fast() -> None:
     number = int(np.random.SeedSequence((3, 1, 4)).generate_state(1)[0])
     torch.manual_seed(number)
     plain = torch.rand(3)
@@ -181,7 +181,7 @@ def test_seeding_gives_the_draws_of_a_plain_seed_at_a_fraction_of_its_cost() -> 
     assert min(repeat(lambda: seed_generators(3, 1, 4), number=20, repeat=10)) / 20 < 0.001
 
 
-def test_an_app_of_the_older_kind_is_rejected_in_a_world(tmp_path: Path) -> None:
+def test_legacy_app_rejects_participation_option(tmp_path: Path) -> None:
     done = ours(write(tmp_path, LEGACY), "--participation", "{kind: bernoulli, probabilities: 0.5}")
     assert done.returncode == 2
     assert re.search(r"--participation: .*server_fn", done.stderr)

@@ -37,7 +37,7 @@ def seen(done: Run) -> tuple[str, list[float]]:
     return done.summary["params_sha256"], rounds[rounds["metric"] == "probe_variance.this"]["value"].tolist()
 
 
-def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_identical_results(folder: Path) -> None:
+def test_app_trains_with_fedstale_and_resumes_identically(folder: Path) -> None:
     whole = run(folder, folder / "whole")
     assert whole.final["test_accuracy"] > 0.6
     assert len(seen(whole)[1]) == 2
@@ -48,12 +48,12 @@ def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_identical_res
     assert without_probe.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_on_two_hosts_it_has_the_serial_results(folder: Path, two_hosts: dict[str, Any]) -> None:
+def test_two_hosts_equal_serial(folder: Path, two_hosts: dict[str, Any]) -> None:
     here = run(folder, folder / "here")
     assert seen(run(folder, folder / "hosts", engine=two_hosts)) == seen(here)
 
 
-def test_a_folder_without_init_is_part_of_the_app_where_it_is_imported(folder: Path) -> None:
+def test_imported_namespace_package_counts_as_app_source(folder: Path) -> None:
     for helpers in ("steps", "tests"):
         (folder / "app" / helpers).mkdir()
         (folder / "app" / helpers / "sizes.py").write_text("SCALE = 1\n")
@@ -94,7 +94,7 @@ def main(grid, context):
 """
 
 
-def test_a_stock_strategy_weighs_an_app_s_clients_as_in_the_app_itself(tmp_path: Path) -> None:
+def test_builtin_flower_strategy_weights_clients_as_app_does(tmp_path: Path) -> None:
     (theirs,) = results(ours(write(tmp_path / "app", WEIGHED)))
     about = {
         "name": "weighed",
@@ -127,7 +127,7 @@ client = ClientApp(lambda context: Client(context.node_config["partition-id"]).t
 """
 
 
-def test_a_client_of_the_older_kind_trains_as_one_of_today(tmp_path: Path) -> None:
+def test_legacy_numpy_client_trains_like_message_client(tmp_path: Path) -> None:
     write(tmp_path / "app", WEIGHED)
     write(tmp_path / "older", OLDER)
     about = {
@@ -166,7 +166,7 @@ def test_an_app_may_reply_with_a_list_of_arrays(folder: Path) -> None:
         run(folder, folder / "short", **options)
 
 
-def test_an_app_that_was_edited_is_loaded_anew(folder: Path) -> None:
+def test_edited_app_is_reloaded(folder: Path) -> None:
     options = {"rounds": 1, "probe": None, "checkpoint": None}
     before = run(folder, folder / "before", **options).summary["params_sha256"]
     edited(folder, "client_app.py", "train_loss = ", "train_loss = 0 * ")
@@ -176,7 +176,7 @@ def test_an_app_that_was_edited_is_loaded_anew(folder: Path) -> None:
     assert losses.tolist() == [0.0]
 
 
-def test_a_changed_source_is_another_run_and_is_named_when_one_is_resumed(folder: Path) -> None:
+def test_changed_app_source_changes_hash_and_blocks_resume(folder: Path) -> None:
     before = run(folder, folder / "run", rounds=1)
     edited(folder, "task.py", "momentum=0.9", "momentum=0.8")
     with pytest.raises(ScenarioError, match=r"client.app: .*/app/digits/task.py: sha256 was"):
@@ -221,7 +221,7 @@ FAILS = {
 
 
 @pytest.mark.parametrize(("name", "before", "after", "text"), FAILS.values(), ids=FAILS)
-def test_what_fails_in_the_app_is_reported_in_one_line(
+def test_app_failure_is_reported_in_one_line(
     folder: Path, name: str, before: str, after: str, text: str
 ) -> None:
     edited(folder, name, before, after)
@@ -231,7 +231,7 @@ def test_what_fails_in_the_app_is_reported_in_one_line(
     assert text in line
 
 
-def test_an_app_that_is_not_there_or_has_no_such_option_is_rejected(tmp_path: Path) -> None:
+def test_missing_app_and_unsupported_options_are_rejected(tmp_path: Path) -> None:
     base = {"name": "x", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with pytest.raises(ScenarioError, match=r"client.app: there is no Flower app in .*: no pyproject.toml"):
         from_dict({**base, "client": {"app": "."}}, folder=str(tmp_path))
@@ -251,7 +251,7 @@ def test_an_app_that_is_not_there_or_has_no_such_option_is_rejected(tmp_path: Pa
         from_dict({**base, "client": {"app": str(EXAMPLE / "app")}, "strategy": {"name": "gossip"}})
 
 
-def test_the_app_finds_what_flowers_fedavg_would_send(tmp_path: Path) -> None:
+def test_app_receives_same_messages_as_from_flower_fedavg(tmp_path: Path) -> None:
     (tmp_path / "one.py").write_text(
         "from flwr.app import MetricRecord, RecordDict, Message, ConfigRecord\n"
         "from flwr.clientapp import ClientApp\n"
@@ -287,6 +287,6 @@ def test_the_app_finds_what_flowers_fedavg_would_send(tmp_path: Path) -> None:
     assert not np.any(rounds[rounds["metric"] == "update_norm"]["value"])
 
 
-def test_a_rule_that_divides_by_steps_is_rejected_over_an_app() -> None:
+def test_rule_that_needs_step_counts_is_rejected_with_app() -> None:
     with pytest.raises(ScenarioError, match=r"client\.app: .*fednova"):
         load(EXAMPLE / "scenario.yaml", ["strategy={name: fednova}", "probe=null"])

@@ -185,7 +185,7 @@ def short() -> Iterator[Path]:
         for name, body in SEEN.items()
     ],
 )
-def test_an_app_sees_here_what_it_sees_under_flower(body: str, tmp_path: Path, short: Path) -> None:
+def test_app_behaves_as_in_flower_simulation(body: str, tmp_path: Path, short: Path) -> None:
     app = write(tmp_path, body)
     under_flower = results(flowers(app, short))
     assert under_flower
@@ -195,13 +195,13 @@ def test_an_app_sees_here_what_it_sees_under_flower(body: str, tmp_path: Path, s
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_on_two_hosts_a_slow_client_holds_up_nobody(tmp_path: Path) -> None:
+def test_slow_client_does_not_block_others_on_two_hosts(tmp_path: Path) -> None:
     told = results(ours(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 3{SLOW_CLIENT}"), "--hosts", "2"))
     assert told == ["poll True", "last 0 [0, 1, 2, 3]", "in time [1, 2, 3]", "waited True", "expired [3]"]
 
 
 @pytest.mark.slow
-def test_in_one_process_push_returns_at_once_and_a_limit_is_kept(tmp_path: Path) -> None:
+def test_push_returns_immediately_and_timeouts_apply(tmp_path: Path) -> None:
     told = results(ours(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 0{SLOW_CLIENT}")))
     assert told[0] == "poll True"
     assert told[3:] == ["waited True", "expired [3]"]
@@ -213,10 +213,10 @@ def test_messages_and_replies_are_copies(options: tuple[str, ...], tmp_path: Pat
 
 
 @HERE_AND_THERE
-def test_what_the_server_edits_in_a_reply_does_not_reach_the_client(options: tuple[str, ...], tmp_path: Path) -> None:
+def test_server_edits_to_reply_do_not_reach_client(options: tuple[str, ...], tmp_path: Path) -> None:
     # under Flower's simulation it does, because reply and context return in one parcel; between machines it does not
     assert results(ours(write(tmp_path, EDITS), *options)) == ["[1.0, 1.0, 1.0, 1.0]"]
 
 
-def test_secure_aggregation_aggregates(tmp_path: Path) -> None:
+def test_secure_aggregation_gives_mean_model(tmp_path: Path) -> None:
     assert results(ours(write(tmp_path, SECURE))) == ["[[0.0, 0.0], [1.5, 1.5], [3.0, 3.0]]"]

@@ -78,7 +78,7 @@ def serial(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[An
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("case", CASES)
-def test_any_number_of_hosts_gives_the_serial_results(case: str, serial: Any, tmp_path: Path) -> None:
+def test_worker_processes_equal_serial(case: str, serial: Any, tmp_path: Path) -> None:
     for hosts in HOSTS.get(case, (3,)):
         engine = {"kind": "processes", "hosts": hosts}
         run = fedsim.run(WORLD | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")
@@ -90,7 +90,7 @@ def test_any_number_of_hosts_gives_the_serial_results(case: str, serial: Any, tm
 @pytest.mark.parametrize(
     "case", [case if case in ON_RAY else pytest.param(case, marks=pytest.mark.full) for case in CASES]
 )
-def test_any_number_of_hosts_on_ray_gives_the_serial_results(
+def test_ray_hosts_equal_serial(
     case: str, serial: Any, cluster: str, tmp_path: Path
 ) -> None:
     for hosts in (1, 3) if case == "fedstale" else (3,):
@@ -100,7 +100,7 @@ def test_any_number_of_hosts_on_ray_gives_the_serial_results(
         assert _bits(run.summary) == serial(case)
 
 
-def test_a_second_run_and_another_rhythm_of_evaluation_change_no_result(tmp_path: Path) -> None:
+def test_results_are_repeatable_and_independent_of_evaluation_interval(tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": {"name": "fedstale"}}
     first, second, rarely = (
         fedsim.run(scenario, out=tmp_path / f"{number}", evaluate__every=every)
@@ -110,13 +110,13 @@ def test_a_second_run_and_another_rhythm_of_evaluation_change_no_result(tmp_path
     assert rarely.rounds.query("metric == 'test_loss'")["round"].tolist() == [0, 6]
 
 
-def test_another_seed_is_another_run(tmp_path: Path) -> None:
+def test_different_seed_gives_different_results(tmp_path: Path) -> None:
     one, two = (fedsim.run(WORLD, out=tmp_path / str(seed), seed=seed) for seed in (1, 2))
     for key in ("params_sha256", "schedule_hash", "scenario_hash"):
         assert one.summary[key] != two.summary[key]
 
 
-def test_more_rounds_change_neither_the_scenario_nor_what_came_before(tmp_path: Path) -> None:
+def test_more_rounds_keep_scenario_hash_and_earlier_rounds(tmp_path: Path) -> None:
     short, long = (fedsim.run(WORLD, out=tmp_path / str(rounds), rounds=rounds) for rounds in (3, 6))
     assert short.summary["scenario_hash"] == long.summary["scenario_hash"]
     losses = [run.rounds.query("metric == 'train_loss'").set_index("round")["value"] for run in (short, long)]

@@ -31,7 +31,7 @@ def state(fill: float) -> TrainingState:
     return TrainingState(int(fill), ServerState(np.full(2, fill, np.float32), (), None), totals)
 
 
-def test_a_checkpoint_s_arrays_have_the_names_that_they_always_had(tmp_path: Path) -> None:
+def test_checkpoint_array_names_are_stable(tmp_path: Path) -> None:
     scenario = {
         "name": "names",
         "rounds": 2,
@@ -48,7 +48,7 @@ def test_a_checkpoint_s_arrays_have_the_names_that_they_always_had(tmp_path: Pat
         assert set(saved.files) == {*names, OUTLINE}
 
 
-def test_totals_come_back_from_what_was_saved_as_a_ledger() -> None:
+def test_totals_are_restored_from_their_old_saved_name() -> None:
     saved = flatten(state(7.0))
     assert saved["ledger.weights.total"].tolist() == [7.0, 7.0, 7.0]
     found = restore(state(0.0), saved)

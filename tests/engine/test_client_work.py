@@ -34,24 +34,24 @@ def series(done: Run, metric: str) -> list[float]:
     return found
 
 
-def test_scaffold_by_hand_has_the_trace_worked_out_by_hand(folder: Path) -> None:
+def test_custom_scaffold_matches_hand_calculation(folder: Path) -> None:
     assert series(run(folder, "run"), "params_norm") == pytest.approx(TRACE, abs=1e-6)
 
 
-def test_scaffold_by_hand_is_the_built_in_one(folder: Path) -> None:
+def test_custom_scaffold_matches_builtin(folder: Path) -> None:
     built_in = run(folder, "in", client__work="sgd", strategy={"name": "scaffold"})
     assert series(run(folder, "by"), "params_norm") == pytest.approx(series(built_in, "params_norm"), abs=1e-6)
 
 
 @pytest.mark.slow
-def test_it_reaches_the_optimum_under_chance_where_fedavg_does_not(folder: Path) -> None:
+def test_custom_scaffold_reaches_optimum_where_fedavg_does_not(folder: Path) -> None:
     chance = {"rounds": 400, "participation": {"kind": "bernoulli", "probabilities": 0.5}, "evaluate__every": 400}
     assert run(folder, "run", **chance).final["distance"] < 1e-5
     fedavg = run(folder, "fedavg", **chance, client__work="sgd", strategy={"name": "fedavg"})
     assert fedavg.final["distance"] > 0.05
 
 
-def test_a_resumed_run_has_identical_results_and_a_changed_file_is_named(folder: Path) -> None:
+def test_resume_is_identical_and_rejects_changed_file(folder: Path) -> None:
     whole = run(folder, "whole")
     run(folder, "half", rounds=2, checkpoint={"every": 2})
     half = resume(folder / "half", rounds=5)
@@ -61,12 +61,12 @@ def test_a_resumed_run_has_identical_results_and_a_changed_file_is_named(folder:
         resume(folder / "half", rounds=6)
 
 
-def test_on_two_hosts_it_has_the_serial_results(folder: Path, two_hosts: dict[str, Any]) -> None:
+def test_two_hosts_equal_serial(folder: Path, two_hosts: dict[str, Any]) -> None:
     hosts = run(folder, "hosts", engine=two_hosts)
     assert hosts.summary["params_sha256"] == run(folder, "here").summary["params_sha256"]
 
 
-def test_options_stand_beside_the_name_and_reach_the_class(tmp_path: Path) -> None:
+def test_options_are_passed_to_custom_class(tmp_path: Path) -> None:
     (tmp_path / "work.py").write_text(
         "import numpy as np\n"
         "from fedsim import Work\n"
@@ -99,7 +99,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize(("word", "text"), WRONG.values(), ids=WRONG)
-def test_a_wrong_reference_is_rejected_with_its_place(tmp_path: Path, word: str, text: str) -> None:
+def test_invalid_reference_is_rejected_with_line_and_column(tmp_path: Path, word: str, text: str) -> None:
     (tmp_path / "work.py").write_text(
         "class Nothing: ...\n"
         "class Fixed:\n    def train(self, module, batches, start, round, rng, state): ...\n"
@@ -116,7 +116,7 @@ def test_a_wrong_reference_is_rejected_with_its_place(tmp_path: Path, word: str,
     assert text in line
 
 
-def test_what_is_raised_stops_the_run_in_one_line_and_is_dropped_where_that_is_said(folder: Path) -> None:
+def test_client_exception_stops_run_unless_clients_are_dropped(folder: Path) -> None:
     text = (folder / "scaffold.py").read_text()
     (folder / "scaffold.py").write_text(
         text.replace("        server =", "        assert round < 2, 'tired'\n        server =")
@@ -138,7 +138,7 @@ def test_what_is_raised_stops_the_run_in_one_line_and_is_dropped_where_that_is_s
         ('{"loss": loss.item()}', '{"loss": loss.item() * float("inf")}'),
     ],
 )
-def test_what_is_not_finite_ends_a_run_as_under_our_own_sgd(folder: Path, before: str, after: str) -> None:
+def test_non_finite_update_or_loss_stops_run(folder: Path, before: str, after: str) -> None:
     text = (folder / "scaffold.py").read_text()
     assert before in text
     (folder / "scaffold.py").write_text(text.replace(before, after))
@@ -146,7 +146,7 @@ def test_what_is_not_finite_ends_a_run_as_under_our_own_sgd(folder: Path, before
         run(folder, "run")
 
 
-def test_a_last_batch_of_one_that_cannot_be_normalised_is_reported_with_its_cure(tmp_path: Path) -> None:
+def test_batch_norm_error_on_single_example_suggests_drop_last(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(
         "from torch import nn\nfrom fedsim import Work\n"
         "def net(input_shape, num_classes):\n"
@@ -173,7 +173,7 @@ def test_a_last_batch_of_one_that_cannot_be_normalised_is_reported_with_its_cure
     fedsim.run(scenario, out=tmp_path / "again", client__drop_last=True)
 
 
-def test_a_correction_of_gradients_and_gossip_are_rejected(folder: Path) -> None:
+def test_correction_and_momentum_are_rejected_with_custom_training(folder: Path) -> None:
     with pytest.raises(ScenarioError, match=r"strategy: .* client\.work "):
         run(folder, "run", strategy={"name": "scaffold"})
     with pytest.raises(ScenarioError, match=r"client.momentum: .*client.work"):

@@ -40,32 +40,32 @@ def stranger() -> Iterator[str]:
         yield f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def test_an_address_at_which_nothing_answers_is_in_the_message(tmp_path: Path) -> None:
+def test_unreachable_address_exits_with_code_5(tmp_path: Path) -> None:
     with pytest.raises(ClusterLostError, match=r"127\.0\.0\.1:1\b") as error:
         fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "address": "127.0.0.1:1"})
     assert error.value.exit_code == 5
 
 
-def test_an_address_at_which_something_else_answers_is_rejected(stranger: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_address_of_non_ray_server_is_rejected(stranger: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "CONNECT_S", 0.2)
     with pytest.raises(ClusterLostError, match=stranger):
         ray_cluster.check_reachable(stranger)
 
 
 @pytest.mark.parametrize("address", ["ray://head:10001", "head", "head:port"])
-def test_an_address_of_another_form_is_rejected_with_the_reason(address: str, tmp_path: Path) -> None:
+def test_malformed_address_is_rejected(address: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.address: .*(ray://|host:port)"):
         fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "address": address})
 
 
-def test_the_names_of_resources_that_ray_counts_itself_are_rejected(tmp_path: Path) -> None:
+def test_reserved_resource_names_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.resources: "):
         fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "resources": {"GPU": 1}})
 
 
 @pytest.mark.ray
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
-def test_classes_of_clients_have_hosts_of_their_own_and_change_no_result(
+def test_host_classes_get_own_hosts_and_equal_serial(
     strategy: str, cluster: str, tmp_path: Path
 ) -> None:
     phones = {"nodes": [0, 1], "resources": {"phones": 1}, "hosts": 2}
@@ -80,14 +80,14 @@ def test_classes_of_clients_have_hosts_of_their_own_and_change_no_result(
 
 
 @pytest.mark.ray
-def test_a_class_for_which_no_machine_is_there_is_named(cluster: str, tmp_path: Path) -> None:
+def test_host_class_without_machine_raises_capacity_error(cluster: str, tmp_path: Path) -> None:
     ships = {"nodes": [0, 1], "resources": {"ships": 1}}
     engine = {"kind": "ray", "address": cluster, "nodes": 2, "classes": [ships], "capacity_timeout_s": 2}
     with pytest.raises(CapacityError, match=r"host-0 \(nodes 0, 1\).*1 CPU, 1 ships"):
         fedsim.run(WORLD, out=tmp_path / "run", engine=engine)
 
 
-def test_classes_that_do_not_fit_are_all_rejected(tmp_path: Path) -> None:
+def test_invalid_host_classes_are_all_reported(tmp_path: Path) -> None:
     one = {"nodes": [0, 1, 9], "resources": {"big": 1}, "hosts": 4}
     engine = {"kind": "ray", "nodes": 4, "classes": [one, {"nodes": [1], "resources": {"CPU": 1}}]}
     with pytest.raises(ScenarioError) as told:
@@ -106,7 +106,7 @@ def test_classes_that_do_not_fit_are_all_rejected(tmp_path: Path) -> None:
     ("ended", "meanwhile", "error"),
     [(1, lambda: None, ClusterLostError), (None, lambda: signal.raise_signal(signal.SIGINT), Stopped)],
 )
-def test_a_session_is_waited_for_no_longer_than_it_can_start_and_is_wanted(
+def test_ray_start_stops_waiting_after_crash_or_interrupt(
     ended: int | None,
     meanwhile: Callable[[], None],
     error: type[BaseException],
@@ -130,7 +130,7 @@ def test_a_session_is_waited_for_no_longer_than_it_can_start_and_is_wanted(
 
 
 @pytest.mark.parametrize(("ends", "sessions"), [([None, None], 1), ([None, 1], 2)], ids=["slow", "lost once"])
-def test_a_session_starts_after_all(
+def test_ray_start_survives_delay_or_one_crash(
     ends: list[int | None], sessions: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Mock(side_effect=[RuntimeError("no node yet"), RuntimeError("no node yet"), "there"])

@@ -43,7 +43,7 @@ RUNS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", RUNS)
-def test_a_run_fills_every_column_and_has_no_number_without_one(case: str, tmp_path: Path) -> None:
+def test_csv_columns_match_reported_metrics(case: str, tmp_path: Path) -> None:
     run = fedsim.run(DIGITS | RUNS[case], out=tmp_path / "run")
     with (run.folder / "rounds.csv").open() as file:
         rows = list(csv.DictReader(file))
@@ -53,7 +53,7 @@ def test_a_run_fills_every_column_and_has_no_number_without_one(case: str, tmp_p
     assert told == filled - {"round"}
 
 
-def test_more_accuracy_is_better_and_less_of_a_spread() -> None:
+def test_higher_accuracy_and_lower_spread_are_better() -> None:
     better = {name: metric.better for name, metric in METRICS.items() if "accuracy" in name}
     for name in ("node_accuracy_std", "client_accuracy_sd", "personal_accuracy_sd", "last_seen_accuracy_sd"):
         assert better.pop(name) == "lower"

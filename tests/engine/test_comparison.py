@@ -55,7 +55,7 @@ def noisy(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
     return fedsim.compare(NOISY, strategies, seeds=3, baseline="mifa", out=tmp_path_factory.mktemp("noisy") / "all")
 
 
-def test_means_and_paired_differences_are_those_of_paper_and_pencil(toy: Comparison) -> None:
+def test_means_and_paired_differences_match_hand_calculation(toy: Comparison) -> None:
     fedavg, mifa = abs(63 / 16 - 8 / 3), abs(275 / 108 - 8 / 3)
     assert toy.table.loc["fedavg", "distance"] == pytest.approx(fedavg, abs=1e-6)
     assert toy.table.loc["mifa", "distance"] == pytest.approx(mifa, abs=1e-6)
@@ -64,7 +64,7 @@ def test_means_and_paired_differences_are_those_of_paper_and_pencil(toy: Compari
     assert pd.isna(toy.table.loc["fedavg", "distance_difference"])
 
 
-def test_rounds_to_target_are_those_of_paper_and_pencil(toy: Comparison) -> None:
+def test_rounds_to_target_match_hand_calculation(toy: Comparison) -> None:
     # distances of mifa's 3, 8/3, 7/3, 43/18, 275/108 from 8/3: within 0.3 first in round 2; of fedavg's 5/2, ...: in 1
     found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
     assert [one.round for one in found.reached["fedavg"]] == [1, 1]
@@ -77,7 +77,7 @@ def test_rounds_to_target_are_those_of_paper_and_pencil(toy: Comparison) -> None
     assert pd.isna(never.table.loc["mifa", "rounds_to_target_p_logrank"])
 
 
-def test_who_never_reached_the_target_is_not_level_with_who_did_in_the_last_round(toy: Comparison) -> None:
+def test_unreached_target_differs_from_reached_in_last_round(toy: Comparison) -> None:
     late, there = [RoundsToTarget(5, censored=True)] * 2, [RoundsToTarget(5)] * 2
     found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
     vars(found)["reached"] = {"fedavg": there, "mifa": late}
@@ -99,7 +99,7 @@ def by_hand(curves: dict[str, list[list[float]]], metric: str, **ends: RunResult
     return found
 
 
-def test_a_run_that_gave_up_never_reaches_the_target() -> None:
+def test_run_stopped_without_progress_never_reaches_target() -> None:
     gave_up = RunResult(Path(), "stopped", {"gave_up": True})
     found = by_hand({"a": [[0.1, 0.2, 0.8]] * 5, "b": [[0.1, 0.1]] * 5}, "test_accuracy", b=gave_up)
     assert found.reached["b"] == [RoundsToTarget(2, censored=True)] * 5
@@ -115,7 +115,7 @@ def test_a_run_that_gave_up_never_reaches_the_target() -> None:
         ("test_accuracy", [[0.1, 0.15], [0.2, 0.21]], None),
     ],
 )
-def test_a_target_that_is_chosen_lies_between_all_starts_and_the_best_end(
+def test_default_target_lies_between_initial_and_best_values(
     metric: str, runs: list[list[float]], target: float | None
 ) -> None:
     found = by_hand({"a": runs}, metric).target
@@ -128,19 +128,19 @@ def test_final_values_may_be_means_of_the_last_evaluations(toy: Comparison) -> N
     assert found.table.loc["mifa", "distance"] == pytest.approx(expected, abs=1e-6)
 
 
-def test_without_a_target_one_is_chosen_and_said_to_be(toy: Comparison) -> None:
+def test_target_is_chosen_automatically_by_default(toy: Comparison) -> None:
     assert toy.target is not None
     assert toy.target.chosen
     assert toy.target.metric == "test_loss"
 
 
-def test_strategies_of_a_seed_meet_the_same_absences_and_seeds_different_ones(noisy: Comparison) -> None:
+def test_strategies_share_participants_within_each_seed(noisy: Comparison) -> None:
     hashes = {seed: {e.outcome.summary["schedule_hash"] for e in noisy.entries if e.seed == seed} for seed in (3, 4, 5)}
     assert all(len(found) == 1 for found in hashes.values())
     assert len(set.union(*hashes.values())) == 3
 
 
-def test_the_table_agrees_with_the_rows_of_the_store(noisy: Comparison) -> None:
+def test_table_matches_database(noisy: Comparison) -> None:
     frame = noisy.rounds
     assert set(frame["label"]) == {"fedavg", "fedstale:beta=0.3", "fedvarp", "mifa"}
     assert set(frame["seed"]) == {3, 4, 5}
@@ -162,7 +162,7 @@ def test_every_run_has_a_folder_and_all_share_one_store(noisy: Comparison) -> No
     assert set(fedsim.load(noisy.folder)["run"]) == runs
 
 
-def test_results_are_left_as_csv_json_png_and_a_page_that_needs_no_network(noisy: Comparison) -> None:
+def test_results_are_written_as_csv_json_png_and_offline_html(noisy: Comparison) -> None:
     table = pd.read_csv(noisy.folder / "comparison.csv", index_col="strategy")
     assert table.loc["fedvarp", "test_loss"] == pytest.approx(noisy.table.loc["fedvarp", "test_loss"])
     content = json.loads((noisy.folder / "comparison.json").read_text())
@@ -176,7 +176,7 @@ def test_results_are_left_as_csv_json_png_and_a_page_that_needs_no_network(noisy
     assert "<table>" in page
 
 
-def test_what_a_paper_takes_is_left_beside_the_results(noisy: Comparison) -> None:
+def test_paper_tables_and_figure_are_written(noisy: Comparison) -> None:
     header, *rows = (noisy.folder / "table.md").read_text().splitlines()[:6]
     assert [row.split("|")[1].strip().replace("\\", "") for row in rows[1:]] == noisy.labels
     assert header.count("|") == rows[1].count("|")
@@ -186,7 +186,7 @@ def test_what_a_paper_takes_is_left_beside_the_results(noisy: Comparison) -> Non
     assert (noisy.folder / "comparison.pdf").read_bytes().startswith(b"%PDF")
 
 
-def test_finished_runs_are_recognised_and_a_new_strategy_is_added(noisy: Comparison) -> None:
+def test_finished_runs_are_reused_when_strategy_is_added(noisy: Comparison) -> None:
     told: list[ComparedRun] = []
     scenario = read_with_strategies(NOISY, "fedavg,fedstale:beta=0.3,fedvarp,fedau", [])
     again = compare(scenario, seeds=3, out=noisy.folder, tell=told.append)
@@ -194,7 +194,7 @@ def test_finished_runs_are_recognised_and_a_new_strategy_is_added(noisy: Compari
     assert again.table.loc["fedvarp", "test_loss"] == noisy.table.loc["fedvarp", "test_loss"]
 
 
-def test_another_number_of_rounds_is_another_run(toy: Comparison) -> None:
+def test_run_with_different_rounds_is_not_reused(toy: Comparison) -> None:
     told: list[ComparedRun] = []
     compare(read_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, tell=told.append)
     assert not told[0].outcome.recognised
@@ -213,7 +213,7 @@ def test_data_are_loaded_once_for_each_seed(tmp_path: Path, monkeypatch: pytest.
     assert loaded == [7, 7, 9]  # once to look at every strategy's run before any begins, then once for each seed
 
 
-def test_a_run_that_diverges_is_listed_and_the_others_go_on(tmp_path: Path) -> None:
+def test_diverged_run_is_listed_and_others_continue(tmp_path: Path) -> None:
     found = fedsim.compare({**TOY, "client": {"lr": 0.5}}, "mifa,fedavg:server_lr=1e30", seeds=2, out=tmp_path / "all")
     assert found.exit_code == 6
     assert [(entry.label, entry.outcome.status) for entry in found.failed] == [
@@ -226,7 +226,7 @@ def test_a_run_that_diverges_is_listed_and_the_others_go_on(tmp_path: Path) -> N
     assert found.table.loc["mifa", "distance"] == pytest.approx(13 / 108, abs=1e-6)
 
 
-def test_runs_that_are_gone_from_their_store_are_reported_and_make_up_no_target(tmp_path: Path) -> None:
+def test_runs_missing_from_database_are_reported(tmp_path: Path) -> None:
     first = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
     (tmp_path / "fedsim.db").unlink()
     again = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
@@ -236,7 +236,7 @@ def test_runs_that_are_gone_from_their_store_are_reported_and_make_up_no_target(
     assert "missing from its store" in (tmp_path / "all" / "comparison.html").read_text()
 
 
-def test_strategies_that_do_not_fit_are_rejected_all_at_once_and_nothing_runs(tmp_path: Path) -> None:
+def test_invalid_strategies_are_all_rejected_before_running(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as refused:
         fedsim.compare(
             TOY, "fedavg,fedstale:beta=-1,fedvrap,fedvarp:normalise=inverse_probability", out=tmp_path / "all"
@@ -247,17 +247,17 @@ def test_strategies_that_do_not_fit_are_rejected_all_at_once_and_nothing_runs(tm
     assert not (tmp_path / "all").exists()
 
 
-def test_what_only_the_process_can_tell_is_rejected_too(tmp_path: Path) -> None:
+def test_strategy_that_needs_unknown_probabilities_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"compare\.1\.probabilities: .* participation of kind "):
         fedsim.compare(TOY, "fedavg,fedstale", out=tmp_path / "all")
 
 
-def test_the_same_strategy_twice_is_rejected(tmp_path: Path) -> None:
+def test_duplicate_strategy_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"compare: mifa .*twice"):
         fedsim.compare(TOY, "mifa,fedavg,mifa", out=tmp_path / "all")
 
 
-def test_a_folder_of_something_else_is_rejected(tmp_path: Path) -> None:
+def test_unrelated_output_folder_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear all")
     with pytest.raises(ScenarioError, match=r"--out .*not empty"):
         fedsim.compare(TOY, "mifa", out=tmp_path)
@@ -266,14 +266,14 @@ def test_a_folder_of_something_else_is_rejected(tmp_path: Path) -> None:
         fedsim.compare(TOY, "mifa", out=tmp_path / "run")
 
 
-def test_the_baseline_is_named_by_label_or_by_an_unambiguous_name(tmp_path: Path) -> None:
+def test_unknown_or_ambiguous_baseline_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--baseline: 'fedavgg' .*did you mean 'fedavg'"):
         fedsim.compare(TOY, "mifa,fedavg", baseline="fedavgg", out=tmp_path / "all")
     with pytest.raises(ScenarioError, match="'fedau'"):
         fedsim.compare(TOY, "fedau:cutoff=2,fedau:cutoff=3", baseline="fedau", out=tmp_path / "all")
 
 
-def test_strategies_come_as_text_as_blocks_or_as_rules() -> None:
+def test_strategies_can_be_text_mappings_or_rules() -> None:
     scenario = read_with_strategies(
         NOISY, ["fedau:cutoff=2", {"name": "fedavg"}, FedStale(beta=0.25), FedAU(cutoff=None)], []
     )
@@ -285,24 +285,24 @@ def test_strategies_come_as_text_as_blocks_or_as_rules() -> None:
     ]
 
 
-def test_the_file_s_own_list_is_used_when_none_is_given() -> None:
+def test_compare_list_of_scenario_is_the_default() -> None:
     scenario = read_with_strategies({**NOISY, "compare": [{"name": "mifa"}, {"name": "fedvarp"}]}, None, [])
     assert list(get_compared_entries(scenario)) == ["mifa", "fedvarp"]
 
 
-def test_a_strategy_takes_nothing_over_from_the_scenario_s_own() -> None:
+def test_compared_strategy_does_not_inherit_scenario_options() -> None:
     scenario = read_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
     assert build_label(get_compared_entries(scenario)["mifa"]) == "mifa"
 
 
 @pytest.mark.parametrize("text", ["", "fedavg,", "fedstale:beta", "fedstale:beta=", "beta=0.3", ":beta=1"])
-def test_a_list_that_cannot_be_read_says_how_to_write_it(text: str) -> None:
+def test_malformed_strategy_list_is_rejected(text: str) -> None:
     with pytest.raises(ScenarioError, match=r"--strategies: .*write"):
         parse(text)
 
 
 @pytest.mark.ray
-def test_all_runs_share_one_ray_session_and_have_the_serial_results(
+def test_runs_share_one_ray_session_and_equal_serial(
     noisy: Comparison, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened, session = [], ray_session.open_ray_session

@@ -65,7 +65,7 @@ def read_kernel(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["chain", *FURTHER])
-def test_hosts_give_the_bits_of_one_process(case, base, two_hosts, tmp_path):
+def test_two_hosts_equal_serial(case, base, two_hosts, tmp_path):
     serial = fedsim.run(base | CASES[case], out=tmp_path / "serial")
     hosted = fedsim.run(base | CASES[case] | {"engine": two_hosts}, out=tmp_path / "hosted")
     assert read_result(hosted) == read_result(serial)
@@ -97,7 +97,7 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_runs_of_a_study_equal_single_runs(base, tmp_path):
+def test_study_runs_equal_single_runs(base, tmp_path):
     scenario = base | {"model": {"name": "lenet"}, "rounds": 2}
     fedsim.compare(scenario, ["fedavg", "mifa"], seeds=2, out=tmp_path / "study", parallel=1)
     summaries = [json.loads(path.read_text()) for path in (tmp_path / "study").rglob("summary.json")]

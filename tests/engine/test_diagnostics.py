@@ -74,18 +74,18 @@ def columns(run: Run) -> list[str]:
     return (run.folder / "rounds.csv").read_text().splitlines()[0].split(",")
 
 
-def test_a_field_that_is_called_mean_is_no_memory_mean(tmp_path: Path) -> None:
+def test_state_field_named_mean_adds_no_drift_metric(tmp_path: Path) -> None:
     run = run_with(Homonyms(), tmp_path / "run")
     assert "memory_drift" not in columns(run)
     assert run.rounds.query("metric == 'memory_drift'").empty
 
 
-def test_a_field_that_is_called_cutoff_is_no_estimate(tmp_path: Path) -> None:
+def test_option_named_cutoff_adds_no_weight_metrics(tmp_path: Path) -> None:
     run = run_with(Homonyms(), tmp_path / "run")
     assert {"num_cutoffs", "weight_bias", "weight_variance"}.isdisjoint(columns(run))
 
 
-def test_what_a_rule_tells_becomes_a_column(tmp_path: Path) -> None:
+def test_diagnostic_value_becomes_csv_column(tmp_path: Path) -> None:
     run = run_with(Talkative(), tmp_path / "run")
     told = run.rounds.query("metric == 'num_cutoffs'")
     sizes = run.rounds.query("metric == 'cohort_size'")
@@ -93,13 +93,13 @@ def test_what_a_rule_tells_becomes_a_column(tmp_path: Path) -> None:
     assert "num_cutoffs" in columns(run)
 
 
-def test_an_estimate_is_compared_with_the_probabilities_of_the_process(tmp_path: Path) -> None:
+def test_estimated_weights_are_compared_with_true_probabilities(tmp_path: Path) -> None:
     run = run_with(Talkative(), tmp_path / "run")
     told = run.rounds.query("metric == 'weight_bias'")["value"]
     np.testing.assert_allclose(told, 0.7 * 2.0 - 1.0)
 
 
-def test_a_vector_of_the_rules_own_is_reported_in_rounds_that_are_evaluated(tmp_path: Path) -> None:
+def test_diagnostic_vector_is_reported_in_evaluated_rounds(tmp_path: Path) -> None:
     run = run_with(Talkative(), tmp_path / "run")
     with Store(run.summary["store"]) as store:
         found = store.vectors(run.id, "trust")

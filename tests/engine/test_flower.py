@@ -50,7 +50,7 @@ def _fedsim(*words: Any) -> Any:
 @pytest.mark.ray
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["fedavg", "fedvarp", "fedstale", "fedau", "mifa"])
-def test_flowers_own_engine_gives_the_serial_results(name: str, tmp_path: Path) -> None:
+def test_flower_engine_equals_serial(name: str, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": {"name": name}}
     serial = fedsim.run(scenario, out=tmp_path / "serial").summary
     flower = _run(scenario | {"engine": FLOWER}, tmp_path / "flower")
@@ -60,7 +60,7 @@ def test_flowers_own_engine_gives_the_serial_results(name: str, tmp_path: Path) 
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_the_serial_results(
+def test_flower_engine_resumes_with_stored_updates(
     tmp_path: Path,
 ) -> None:
     coded = {"codec": "qsgd", "feedback": "ef21"}  # of which clients remember something, too
@@ -82,13 +82,13 @@ def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_th
         ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],
 )
-def test_what_flowers_engine_cannot_do_is_rejected(extra: Any, said: str, tmp_path: Path) -> None:
+def test_unsupported_features_are_rejected_on_flower_engine(extra: Any, said: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=said):
         fedsim.run({**WORLD, "strategy": {"name": "fedstale"}, "engine": FLOWER, **extra}, out=tmp_path / "run")
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_memory_is_the_same_after_a_snapshot_pending_writes_included(dtype: Any) -> None:
+def test_memory_snapshot_includes_pending_writes(dtype: Any) -> None:
     memory = Memory(3, dtype)
     memory.open(1)
     memory.write(np.array([4, 2]), np.array([[1, 2, 3], [4, 5, 6]], np.float32))

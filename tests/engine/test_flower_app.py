@@ -26,7 +26,7 @@ def _result(out: Path, *options: str) -> tuple[list[float], list[float]]:
         return found["model"].tolist(), found["losses"].tolist()
 
 
-def test_an_app_gives_the_same_twice_and_learns(tmp_path: Path) -> None:
+def test_app_learns_and_is_reproducible(tmp_path: Path) -> None:
     first, again = (_result(tmp_path / f"{k}.npz") for k in "ab")
     assert first == again
     assert len(first[1]) == 3
@@ -35,7 +35,7 @@ def test_an_app_gives_the_same_twice_and_learns(tmp_path: Path) -> None:
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_an_app_gives_the_same_on_hosts_as_in_one_process(tmp_path: Path) -> None:
+def test_app_on_two_hosts_equals_single_process(tmp_path: Path) -> None:
     assert _result(tmp_path / "hosts.npz", "--hosts", "2") == _result(tmp_path / "one.npz")
 
 

@@ -55,13 +55,13 @@ def meet(read: Sequence[HashedInput]) -> FlowerGrid:
     return FlowerGrid(cast("Grid", Link(read)), 1, stateful=False, inputs=[OURS])
 
 
-def test_a_node_that_has_read_other_data_is_rejected_with_the_file() -> None:
+def test_node_with_different_input_file_is_rejected() -> None:
     with pytest.raises(InputsChangedError, match=r"partition-id 0: data\.path: /phone/d\.npz .*aaaaaaaa.*bbbb"):
         meet([THEIRS])
 
 
 @pytest.mark.parametrize("read", [[OURS], []], ids=["the same", "none of its own"])
-def test_a_node_that_has_read_the_same_or_reads_nothing_is_welcome(read: list[HashedInput]) -> None:
+def test_node_with_same_or_no_input_files_is_accepted(read: list[HashedInput]) -> None:
     assert meet(read).num_nodes == 1
 
 
@@ -78,7 +78,7 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("stateful", [False, True])
-def test_nothing_is_saved_while_a_lost_node_is_waited_for(stateful: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_save_fails_while_a_node_is_lost(stateful: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     link = Link([])
     grid = FlowerGrid(cast("Grid", link), 1, stateful=stateful)
     monkeypatch.setattr("fedsim.backends.flower.grid.LOOK_S", 0.0)

@@ -94,14 +94,14 @@ def near(one: dict[str, Any], other: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_an_apps_own_fedavg_is_ours_on_the_same_clients(folder: Path) -> None:
+def test_fedavg_in_server_app_matches_fedsim_run(folder: Path) -> None:
     ours = own(folder, 3)
     near(here(folder, "FedAvg(fraction_evaluate=0.0)", 3), ours)
     near(here(folder, f"strategy('fedavg', num_clients={CLIENTS})", 3), ours)
 
 
 @pytest.mark.slow
-def test_fedstale_in_a_server_app_is_fedsims_own_run(folder: Path) -> None:
+def test_fedstale_in_server_app_matches_fedsim_run(folder: Path) -> None:
     drawn = {"kind": "bernoulli", "probabilities": [0.5, 0.8, 0.3]}
     ours = own(folder, 6, participation=drawn, strategy={"name": "fedstale", "beta": 0.4})
     words = "probabilities=[0.5, 0.8, 0.3], beta=0.4, seed=5, fraction_evaluate=0.0"
@@ -111,7 +111,7 @@ def test_fedstale_in_a_server_app_is_fedsims_own_run(folder: Path) -> None:
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.full
-def test_it_runs_under_flowers_own_engine(folder: Path) -> None:
+def test_strategy_runs_in_flower_simulation(folder: Path) -> None:
     own(folder, 1)
     client = folder / "app" / "digits" / "client_app.py"  # that engine, started by hand, gives clients no run_config
     text = client.read_text().replace('context.run_config["batch-size"]', "16")
@@ -127,13 +127,13 @@ def test_it_runs_under_flowers_own_engine(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("rule", ["fedstale", FedStale(beta=0.1)])
-def test_options_count_beside_a_word_and_beside_a_rule(rule: Any) -> None:
+def test_options_apply_to_rule_name_and_rule_object(rule: Any) -> None:
     made = fedsim.flower.strategy(rule, num_clients=3, probabilities="estimated", beta=0.9, seed=4)  # type: ignore[attr-defined]
     assert (made.rule.beta, made.rule.probabilities) == (0.9, "estimated")
     assert (made.population.seed, made.population.coins) == (4, True)
 
 
-def test_options_that_do_not_fit_are_rejected_in_the_words_of_a_scenario() -> None:
+def test_invalid_options_and_unsupported_rules_are_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"strategy.bta: unknown key; did you mean 'beta'"):
         fedsim.flower.strategy("fedstale", bta=0.5, probabilities=0.5, num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"did you mean 'fedstale'"):

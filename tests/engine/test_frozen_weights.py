@@ -61,7 +61,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("kind", ["parameter", "buffer", "attribute"])
 @pytest.mark.slow
-def test_resume_and_verify_notice_a_changed_base(kind: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_resume_and_verify_detect_changed_frozen_weights(kind: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "s.yaml", "--out", "a", "--quiet", "--set", f"model.kind={kind}"]) == 0
     before = Path("a/summary.json").read_bytes()
     write_base(1)
@@ -74,7 +74,7 @@ def test_resume_and_verify_notice_a_changed_base(kind: str, capsys: pytest.Captu
     assert main(["resume", "a", "--rounds", "3"]) == 0
 
 
-def test_the_hash_stands_beside_an_unchanged_scenario_hash() -> None:
+def test_frozen_weights_do_not_change_scenario_hash() -> None:
     one = fedsim.run("s.yaml", out="a").summary
     write_base(1)
     other = fedsim.run("s.yaml", out="b").summary
@@ -113,7 +113,7 @@ def test_a_list_of_trainable_parameters_is_not_frozen() -> None:
 
 
 @pytest.mark.parametrize("record", [None, {"sha256": "0" * 64, "built_with": "another processor"}])
-def test_a_run_of_an_older_release_or_another_machine_resumes(
+def test_run_from_older_release_or_other_machine_resumes(
     record: dict[str, str] | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fedsim.run("s.yaml", out="a")
@@ -126,7 +126,7 @@ def test_a_run_of_an_older_release_or_another_machine_resumes(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
-def test_a_repeated_study_does_not_reuse_runs_on_another_base(capsys: pytest.CaptureFixture[str]) -> None:
+def test_study_does_not_reuse_runs_with_other_frozen_weights(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["compare", "s.yaml", "--strategies", "fedavg,mifa", "--out", "study"]
     assert main(command) == 0
     summaries = {path: path.read_bytes() for path in Path("study").glob("*/summary.json")}

@@ -41,7 +41,7 @@ def hosts(count: int, cluster: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ticks", [pytest.param(None, marks=pytest.mark.full), TICKS], ids=["rounds", "ticks"])
-def test_hosts_on_ray_give_the_serial_results(ticks: Any, cluster: str, tmp_path: Path) -> None:
+def test_ray_hosts_equal_serial(ticks: Any, cluster: str, tmp_path: Path) -> None:
     scenario = {**SCENARIO, "strategy": {**SCENARIO["strategy"], "asynchronous": ticks}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
     run = fedsim.run({**scenario, "engine": hosts(2, cluster)}, out=tmp_path / "ray")
@@ -54,7 +54,7 @@ def test_hosts_on_ray_give_the_serial_results(ticks: Any, cluster: str, tmp_path
 
 
 @pytest.mark.full
-def test_no_model_comes_to_the_driver(cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[int] = []
     send, collect = RayGrid.send, RayGrid._collect
 

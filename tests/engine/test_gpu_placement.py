@@ -28,7 +28,7 @@ SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4
         ([3, 3, 3], 8, None, 2, GpuPlacement(3, 2, 1, 3)),
     ],
 )
-def test_hosts_default_to_what_fits_and_spread(gpus, nodes, hosts, gpus_per_host, expected):
+def test_hosts_fill_and_spread_over_gpus(gpus, nodes, hosts, gpus_per_host, expected):
     assert place_hosts([{"GPU": count} for count in gpus], nodes, hosts, gpus_per_host) == expected
 
 
@@ -69,7 +69,7 @@ def test_the_device_keys_change_no_hash_and_cpu_overrides_gpus_per_host():
     assert requested_device(Ray(gpus_per_host=1, device="cpu")) == "cpu"
 
 
-def test_a_driver_that_is_too_old_is_named(monkeypatch):
+def test_outdated_cuda_driver_is_reported(monkeypatch):
     import warnings
 
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)

@@ -120,7 +120,7 @@ def test_only_heavy_evaluations_are_shared(source: dict[str, Any], monkeypatch: 
     assert (rare.is_used(hidden=True), rare.is_used(hidden=False)) == (False, True)
 
 
-def test_a_run_on_two_hosts_reports_what_the_serial_run_reports(
+def test_evaluation_on_two_hosts_equals_serial(
     source: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     serial = fedsim.run(source, out=tmp_path / "serial").summary

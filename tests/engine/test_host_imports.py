@@ -50,7 +50,7 @@ def _loaded(folder: Path, engine: dict[str, Any]) -> list[set[str]]:
 
 
 @pytest.mark.slow
-def test_host_processes_load_nothing_that_only_the_driver_needs(tmp_path: Path) -> None:
+def test_host_processes_do_not_import_driver_libraries(tmp_path: Path) -> None:
     found = _loaded(tmp_path, {"kind": "processes"})
     assert len(found) == 2
     assert all("torch" in one and not one & (DRIVERS | FLOWERS | {"ray"}) for one in found)
@@ -58,7 +58,7 @@ def test_host_processes_load_nothing_that_only_the_driver_needs(tmp_path: Path) 
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_host_actors_load_nothing_that_only_the_driver_needs(cluster: str, tmp_path: Path) -> None:
+def test_ray_hosts_do_not_import_driver_libraries(cluster: str, tmp_path: Path) -> None:
     found = _loaded(tmp_path, {"kind": "ray", "address": cluster})
     assert len(found) == 2
     assert all("torch" in one and not one & DRIVERS for one in found)
@@ -66,7 +66,7 @@ def test_host_actors_load_nothing_that_only_the_driver_needs(cluster: str, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["fedsim.run(FILE, engine__kind='processes')", "main(['run', FILE, '--set', KIND])"])
-def test_the_parent_of_hosts_starts_before_the_driver_loads_torch(call: str, tmp_path: Path) -> None:
+def test_fork_server_starts_before_driver_imports_torch(call: str, tmp_path: Path) -> None:
     script = f"""
 import sys, fedsim
 from fedsim.cli import main

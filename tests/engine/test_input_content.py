@@ -74,7 +74,7 @@ def digest(scenario: Any, place: int = 0) -> str:
     return str(scenario.summary["inputs"][place]["sha256"])
 
 
-def test_a_run_lists_what_it_read(place: Path) -> None:
+def test_summary_lists_input_files(place: Path) -> None:
     run = fedsim.run("traced.yaml", out="run")
     listed = run.summary["inputs"]
     assert [(one["key"], one["path"]) for one in listed] == [
@@ -85,7 +85,7 @@ def test_a_run_lists_what_it_read(place: Path) -> None:
 
 
 @pytest.mark.parametrize("more", [[], ["--rounds", "8"]])
-def test_a_finished_run_is_not_resumed_on_other_data(
+def test_resume_rejects_changed_data_file(
     place: Path, more: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = fedsim.run("s.yaml", out="run")
@@ -98,7 +98,7 @@ def test_a_finished_run_is_not_resumed_on_other_data(
     assert (run.folder / "summary.json").read_bytes() == before
 
 
-def test_an_interrupted_run_is_not_resumed_in_another_trace(place: Path) -> None:
+def test_resume_names_all_changed_input_files(place: Path) -> None:
     execute_until_interrupted("traced.yaml")
     put(place, 1)
     with pytest.raises(InputsChangedError, match=r"d\.npz: sha256 was \w{8}, is \w{8}.*\n.*t\.csv: sha256 was"):
@@ -114,14 +114,14 @@ def execute_until_interrupted(file: str) -> None:
         execute(fedsim.api.read(file, {}), out="run", at=at)
 
 
-def test_a_trace_that_no_longer_fits_is_named_as_changed(place: Path) -> None:
+def test_changed_trace_that_became_invalid_is_reported_as_changed(place: Path) -> None:
     fedsim.run("traced.yaml", out="run")
     (place / "t.csv").write_text("client,start_s,end_s\n99,0,6\n")
     with pytest.raises(InputsChangedError, match=r"t\.csv: sha256 was"):
         resume("run")
 
 
-def test_files_that_were_only_touched_or_moved_are_the_same(place: Path) -> None:
+def test_resume_accepts_touched_or_moved_files(place: Path) -> None:
     execute_until_interrupted("traced.yaml")
     (place / "new").mkdir()
     (place / "d.npz").rename(place / "new" / "data.npz")
@@ -132,7 +132,7 @@ def test_files_that_were_only_touched_or_moved_are_the_same(place: Path) -> None
     assert resume("run").summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_a_run_of_the_first_version_resumes_with_one_warning(place: Path) -> None:
+def test_run_of_release_0_1_resumes_with_one_warning(place: Path) -> None:
     execute_until_interrupted("s.yaml")
     by_name, by_content = (scenario_hash(from_dict(SMALL), inputs) for inputs in ((), None))
     note = json.loads((place / "run" / ".run.json").read_text())
@@ -162,7 +162,7 @@ def test_verify_names_the_file_that_changed(place: Path, capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize("file", ["s.yaml", "traced.yaml"])
-def test_compare_trains_anew_on_other_files_and_says_which(
+def test_compare_retrains_after_input_changes(
     place: Path, file: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = fedsim.compare(file, ["fedavg"], seeds=2, out="many")
@@ -182,7 +182,7 @@ def test_compare_trains_anew_on_other_files_and_says_which(
 
 
 @pytest.mark.slow
-def test_sweep_trains_anew_on_other_files_and_says_which(place: Path) -> None:
+def test_sweep_retrains_after_input_changes(place: Path) -> None:
     swept = {**SMALL, "sweep": {"seed": [1, 2]}}
     assert not sweep(swept, out="many").anew
     put(place, 1)
@@ -192,14 +192,14 @@ def test_sweep_trains_anew_on_other_files_and_says_which(place: Path) -> None:
     assert all(point.outcome.recognised for point in sweep(swept, out="many").points if point.outcome)
 
 
-def test_a_default_folder_of_many_runs_is_the_same_for_other_data(place: Path) -> None:
+def test_default_study_folder_does_not_depend_on_input_content(place: Path) -> None:
     first = fedsim.compare("s.yaml", ["fedavg"], seeds=1)
     put(place, 1)
     second = fedsim.compare("s.yaml", ["fedavg"], seeds=1)
     assert (second.folder, len(second.anew)) == (first.folder, 1)
 
 
-def test_a_file_that_changes_while_many_runs_are_made_fails_the_later_runs(place: Path) -> None:
+def test_input_change_during_study_fails_later_runs(place: Path) -> None:
     found = compare(fedsim.api.read("s.yaml", {}), seeds=2, out="many", lanes=False, tell=lambda entry: put(place, 1))
     assert [entry.outcome.exit_code for entry in found.entries] == [0, 2]
     assert "d.npz: sha256 was" in found.entries[1].outcome.error
@@ -228,7 +228,7 @@ def test_a_file_that_changes_while_it_is_read_is_rejected(place: Path, monkeypat
         build(scenario)
 
 
-def test_a_file_that_changes_during_a_run_is_reported_and_changes_nothing(place: Path) -> None:
+def test_input_change_during_run_is_reported_but_has_no_effect(place: Path) -> None:
     calm = fedsim.run("traced.yaml", out="calm")
     told = Told()
 
@@ -256,7 +256,7 @@ def scheduled(place: Path, change: Callable[[], None]) -> fedsim.Run:
     return execute(scenario, out="run", at=at)
 
 
-def test_a_schedule_that_is_written_to_during_a_run_stops_it(place: Path) -> None:
+def test_overwriting_schedule_file_stops_run(place: Path) -> None:
     def change() -> None:
         with (place / "s.npz").open("r+b") as file:
             file.write(bytes(100))
@@ -265,7 +265,7 @@ def test_a_schedule_that_is_written_to_during_a_run_stops_it(place: Path) -> Non
         scheduled(place, change)
 
 
-def test_a_schedule_whose_name_another_takes_during_a_run_goes_on(place: Path) -> None:
+def test_replacing_schedule_file_does_not_stop_run(place: Path) -> None:
     def change() -> None:
         (place / "other.npz").write_bytes(b"another")
         (place / "other.npz").rename(place / "s.npz")
@@ -273,7 +273,7 @@ def test_a_schedule_whose_name_another_takes_during_a_run_goes_on(place: Path) -
     assert scheduled(place, change).status == "completed"
 
 
-def test_another_edge_list_of_the_same_name_is_another_graph_in_one_process(place: Path) -> None:
+def test_changed_edge_list_is_reread_in_same_process(place: Path) -> None:
     gossip = {
         **SMALL,
         "data": {"dataset": "quadratic", "centers": [[0.0], [2.0], [6.0]]},

@@ -43,21 +43,21 @@ def sha(run: Any) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_a_resumed_run_ends_with_the_results_of_the_whole(world: dict[str, Any], tmp_path: Path) -> None:
+def test_resumed_run_equals_uninterrupted_run(world: dict[str, Any], tmp_path: Path) -> None:
     fedsim.run(world, out=tmp_path / "parts", rounds=3)
     whole = fedsim.run(world, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=6)) == sha(whole)
 
 
 @pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_hosts_end_with_the_results_of_the_serial_run(
+def test_two_hosts_equal_serial(
     world: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     serial = fedsim.run(world, out=tmp_path / "serial")
     assert sha(fedsim.run({**world, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
 
 
-def test_in_gossip_the_optimizer_stays_with_the_client(tmp_path: Path) -> None:
+def test_gossip_clients_keep_optimizer_state(tmp_path: Path) -> None:
     fedsim.run(GOSSIP, out=tmp_path / "run", rounds=3)
     (folder,) = (tmp_path / "run" / "checkpoints").glob("*3")
     for node in range(4):
@@ -67,7 +67,7 @@ def test_in_gossip_the_optimizer_stays_with_the_client(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_batches_are_carried_on_from_the_rounds_that_a_client_took_part_in(
+def test_carried_batches_depend_only_on_own_participation(
     world: dict[str, Any], tmp_path: Path
 ) -> None:
     """Client 0 sees the same batches whether it was absent in between or not: only its participations count."""
@@ -86,7 +86,7 @@ def test_batches_are_carried_on_from_the_rounds_that_a_client_took_part_in(
 
 
 @pytest.mark.parametrize("option", [{}, {"drop_last": True}, {"augment": ["crop", "flip"]}, {"carry_batches": True}])
-def test_nodes_that_share_a_stream_train_as_if_alone(
+def test_nodes_batched_together_equal_separate_nodes(
     option: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work = {"local_steps": 3, "batch_size": 16, "schedule": {"kind": "power", "exponent": 0.5, "by": "step"}}
@@ -96,7 +96,7 @@ def test_nodes_that_share_a_stream_train_as_if_alone(
     assert sha(fedsim.run(world, out=tmp_path / "alone")) == sha(shared)
 
 
-def test_a_key_at_its_default_is_no_part_of_what_a_run_is() -> None:
+def test_default_client_options_do_not_change_scenario_hash() -> None:
     plain = {**WORLD, "client": {"lr": 0.02}}
     defaults = {"optimizer": "sgd", "nesterov": False, "betas": None, "eps": None, "clip_norm": None, "schedule": None}
     defaults |= {"drop_last": False, "carry_batches": False, "augment": []}

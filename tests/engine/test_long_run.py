@@ -76,7 +76,7 @@ OPTIMUM = weighted(np.ones(N))
     ],
     ids=lambda value: getattr(value, "name", None) and repr(value),
 )
-def test_the_long_run_mean_lands_where_theory_says(rule: Rule, point: float) -> None:
+def test_long_run_mean_matches_theory(rule: Rule, point: float) -> None:
     means = np.array([long_run_mean(rule, seed) for seed in range(SEEDS)])
     error = means.std(ddof=1) / np.sqrt(SEEDS)
     assert abs(means.mean() - point) <= 4 * error + 1e-5

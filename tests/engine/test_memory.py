@@ -51,7 +51,7 @@ class Watch(Sink):
 
 
 @pytest.mark.slow
-def test_the_driver_holds_no_memories(two_hosts: dict[str, Any], tmp_path: Path) -> None:
+def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     from fedsim.engine.run.run import execute
 
     watch = Watch()
@@ -88,7 +88,7 @@ def in_a_process(scenario: dict[str, Any], out: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.full
-def test_memories_on_disk_take_no_memory_and_change_no_result(tmp_path: Path) -> None:
+def test_disk_storage_saves_ram_and_keeps_results(tmp_path: Path) -> None:
     ram = in_a_process(LARGE, tmp_path / "ram")
     disk = in_a_process({**LARGE, "memory": {"tier": "disk"}}, tmp_path / "disk")
     assert disk["sha"] == ram["sha"]
@@ -116,14 +116,14 @@ def test_the_running_mean_does_not_drift_from_rounded_memories(strategy: str, tm
     assert drift.max() < 1e-12
 
 
-def test_rounded_memories_are_not_the_exact_ones(tmp_path: Path) -> None:
+def test_rounded_memories_change_results_and_hash(tmp_path: Path) -> None:
     exact = fedsim.run(SMALL, out=tmp_path / "exact")
     rounded = fedsim.run(SMALL, out=tmp_path / "rounded", memory__dtype="bfloat16")
     assert exact.summary["params_sha256"] != rounded.summary["params_sha256"]
     assert exact.summary["scenario_hash"] != rounded.summary["scenario_hash"]
 
 
-def test_what_cannot_fit_is_rejected_with_numbers_before_the_first_round(tmp_path: Path) -> None:
+def test_state_too_large_for_ram_is_rejected_before_training(tmp_path: Path) -> None:
     huge = {
         **LARGE,
         "data": {"dataset": "synthetic", "clients": 1_000_000, "examples": 4},

@@ -54,7 +54,7 @@ def sha(run: Any) -> str:
 
 
 @pytest.mark.parametrize(("strategy", "memory"), ENDS)
-def test_a_falling_rate_ends_where_the_recurrence_ends(strategy: str, memory: str, tmp_path: Path) -> None:
+def test_decaying_rate_matches_reference_recurrence(strategy: str, memory: str, tmp_path: Path) -> None:
     file = tmp_path / "falling.yaml"
     file.write_text(FALLING.format(cohorts=COHORTS, strategy=strategy, memory=memory))
     assert main(["run", str(file), "--out", str(tmp_path / "run"), "--quiet"]) == 0
@@ -63,7 +63,7 @@ def test_a_falling_rate_ends_where_the_recurrence_ends(strategy: str, memory: st
 
 
 @pytest.mark.parametrize("strategy", ["mifa", "fedvarp", "fedar"])
-def test_a_schedule_of_the_same_rates_stays_within_the_hull_too(strategy: str, tmp_path: Path) -> None:
+def test_step_schedule_matches_equivalent_decay(strategy: str, tmp_path: Path) -> None:
     file = tmp_path / "falling.yaml"
     text = FALLING.replace("lr_decay: 0.9", "schedule: {{kind: step, every: 1, factor: 0.9}}")
     file.write_text(text.format(cohorts=COHORTS, strategy=strategy, memory=""))
@@ -74,7 +74,7 @@ def test_a_schedule_of_the_same_rates_stays_within_the_hull_too(strategy: str, t
     assert -1 <= end <= 0.3  # between the centers, nearer to the one who stays
 
 
-def test_fedstale_keeps_what_was_sent_unless_told_otherwise(tmp_path: Path) -> None:
+def test_fedstale_does_not_rescale_memories_by_default(tmp_path: Path) -> None:
     stale = {"name": "fedstale", "beta": 1}
     by_default = fedsim.run({**WORLD, "strategy": stale}, out=tmp_path / "default")
     update = fedsim.run({**WORLD, "strategy": IP}, out=tmp_path / "varp", memory={"of": "update"})
@@ -88,7 +88,7 @@ def test_fedstale_keeps_what_was_sent_unless_told_otherwise(tmp_path: Path) -> N
 @pytest.mark.parametrize("strategy", [{"name": "mifa"}, {"name": "fedvarp"}, IP, {"name": "fedstale"}], ids=str)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.slow
-def test_the_running_mean_does_not_drift_while_the_rate_falls(
+def test_running_mean_does_not_drift_with_decaying_rate(
     strategy: dict[str, Any], dtype: str, tmp_path: Path
 ) -> None:
     memory = {"of": "gradient", "dtype": dtype, "audit": 2}
@@ -98,7 +98,7 @@ def test_the_running_mean_does_not_drift_while_the_rate_falls(
     assert drift.max() < 1e-12
 
 
-def test_a_resumed_run_uses_memories_at_the_same_rates(tmp_path: Path) -> None:
+def test_resume_with_decaying_rate_is_identical(tmp_path: Path) -> None:
     from fedsim.engine.run.run import resume
 
     saved = {**WORLD, "checkpoint": {"every": 4}}
@@ -107,17 +107,17 @@ def test_a_resumed_run_uses_memories_at_the_same_rates(tmp_path: Path) -> None:
     assert sha(resume(tmp_path / "parts", rounds=8)) == sha(whole)
 
 
-def test_tiers_change_no_result_while_the_rate_falls(tmp_path: Path) -> None:
+def test_disk_equals_ram_with_decaying_rate(tmp_path: Path) -> None:
     ram, disk = (fedsim.run(WORLD, out=tmp_path / tier, memory__tier=tier) for tier in ("ram", "disk"))
     assert sha(ram) == sha(disk)
 
 
-def test_hosts_change_no_result_while_the_rate_falls(two_hosts: dict[str, Any], tmp_path: Path) -> None:
+def test_two_hosts_equal_serial_with_decaying_rate(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     serial = fedsim.run(WORLD, out=tmp_path / "serial")
     assert sha(fedsim.run({**WORLD, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
 
 
-def test_a_probe_sees_memories_as_the_run_uses_them(tmp_path: Path) -> None:
+def test_probe_uses_rescaled_memories(tmp_path: Path) -> None:
     probed = {**WORLD, "strategy": IP, "probe": {"every": 8, "draws": 50, "betas": [1.0, 1.5]}}
     found = fedsim.run(probed, out=tmp_path / "run").summary["probe"]
     raw = fedsim.run(probed, out=tmp_path / "raw", memory={"of": "update"}).summary["probe"]
@@ -127,7 +127,7 @@ def test_a_probe_sees_memories_as_the_run_uses_them(tmp_path: Path) -> None:
     assert found["fedstale_1.5"]["variance_exact"] > 0
 
 
-def test_the_hash_tells_apart_what_gives_other_bits() -> None:
+def test_memory_of_changes_hash_only_if_rate_changes() -> None:
     hashes = {
         (of, decay): scenario_hash(
             from_dict({**WORLD, "memory": {} if of is None else {"of": of}}, [f"client.lr_decay={decay}"])
@@ -139,14 +139,14 @@ def test_the_hash_tells_apart_what_gives_other_bits() -> None:
     assert hashes[None, 0.8] == hashes["gradient", 0.8] != hashes["update", 0.8]
 
 
-def test_a_rate_that_falls_to_zero_ends_the_motion(tmp_path: Path) -> None:
+def test_model_stops_moving_when_rate_reaches_zero(tmp_path: Path) -> None:
     vanishing = {**WORLD, "client": {**WORLD["client"], "lr_decay": 1e-40}}
     ten, more = (fedsim.run(vanishing, out=tmp_path / str(rounds), rounds=rounds) for rounds in (10, 14))
     assert sha(ten) == sha(more)
     assert more.status == "completed"
 
 
-def test_a_folder_of_version_one_goes_on_as_it_began(tmp_path: Path) -> None:
+def test_run_of_release_0_1_resumes_without_rescaling(tmp_path: Path) -> None:
     # version one knew no `memory.of`, and remembered what was sent: its note and its scenario do not name the key
     saved = {**WORLD, "checkpoint": {"every": 4}, "memory": {"of": "update"}}
     whole = fedsim.run(saved, out=tmp_path / "whole", rounds=12)

@@ -41,7 +41,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_a_resumed_run_has_the_results_of_one_without_a_break(strategy: str, tmp_path: Path) -> None:
+def test_resumed_run_equals_uninterrupted_run(strategy: str, tmp_path: Path) -> None:
     coarse = {"dtype": "int8", "tier": "disk"} if strategy == "fedstale-feddyn" else {}
     scenario = WORLD | {"strategy": STRATEGIES[strategy], "memory": coarse}
     whole = fedsim.run(scenario, out=tmp_path / "whole")
@@ -51,7 +51,7 @@ def test_a_resumed_run_has_the_results_of_one_without_a_break(strategy: str, tmp
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_lanes_and_nodes_move_only_rounding(nodes: int, tmp_path: Path) -> None:
+def test_number_of_nodes_affects_only_rounding(nodes: int, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": STRATEGIES["fedau-scaffold"]}
     one, other = (
         fedsim.run(scenario | {"engine": {"kind": "serial", "nodes": count}}, out=tmp_path / str(count))
@@ -64,7 +64,7 @@ def test_lanes_and_nodes_move_only_rounding(nodes: int, tmp_path: Path) -> None:
     np.testing.assert_allclose(ends[0], ends[1], atol=1e-5)
 
 
-def test_hosts_give_the_serial_results(two_hosts: dict[str, Any], tmp_path: Path) -> None:
+def test_two_hosts_equal_serial(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": STRATEGIES["fedstale-feddyn"], "memory": {"dtype": "int8"}}
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     spread = fedsim.run(scenario | {"engine": two_hosts}, out=tmp_path / "hosts")
@@ -79,7 +79,7 @@ def test_hosts_give_the_serial_results(two_hosts: dict[str, Any], tmp_path: Path
         ({"name": "ifca", "clusters": 2, "inner": "scaffold"}, "float32", 1e-12),
     ],
 )
-def test_an_audit_finds_the_controls_where_their_mean_says(
+def test_running_mean_of_control_variates_does_not_drift(
     strategy: Any, dtype: str, most: float, tmp_path: Path
 ) -> None:
     scenario = WORLD | {"strategy": strategy, "memory": {"audit": 1, "dtype": dtype}}
@@ -88,7 +88,7 @@ def test_an_audit_finds_the_controls_where_their_mean_says(
     assert drift.max() < most
 
 
-def test_rounded_messages_add_up_to_the_model(tmp_path: Path) -> None:
+def test_fedadmm_converges_with_rounded_state(tmp_path: Path) -> None:
     """FedADMM's model is the mean of what its clients have sent: where that is kept in 8 bits, the model follows."""
     numbers = {"dataset": "quadratic", "centers": [[0.0, 3.0, 1.0], [4.0, 1.0, 7.0]], "curvature": [1.0, 3.0]}
     scenario = {
@@ -102,7 +102,7 @@ def test_rounded_messages_add_up_to_the_model(tmp_path: Path) -> None:
         assert params["point"].tolist() == pytest.approx([3.0, 1.5, 5.5], abs=0.03)
 
 
-def test_int8_keeps_a_row_on_average_and_identical_results_wherever_it_is_asked() -> None:
+def test_int8_rounding_is_unbiased_and_reproducible() -> None:
     row = np.random.default_rng(0).standard_normal(500).astype(np.float32)
     rows, clients = np.tile(row, (400, 1)), np.arange(400)
     memory, other = (Memory(500, "int8", seed=3, name="control") for _ in range(2))
@@ -164,7 +164,7 @@ def delta(round: int, client: int) -> list[float]:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3])
-def test_sums_over_all_memories_and_products_are_as_by_hand(nodes: int) -> None:
+def test_sums_over_all_memories_and_dot_products_match_hand_calculation(nodes: int) -> None:
     cohorts = [[0, 1], [1, 3], []]
     seen = []
     _, strategy, grid = play(Asks(), population(4), [[]], delta, size=2, nodes=nodes)
@@ -184,7 +184,7 @@ def test_sums_over_all_memories_and_products_are_as_by_hand(nodes: int) -> None:
     assert [one.steps for one in seen] == [4.0, 4.0, 0.0]
 
 
-def test_who_is_not_remembered_counts_as_0_in_products() -> None:
+def test_missing_memory_counts_as_zero_in_dot_products() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Forgets(Asks):
         remembers: ClassVar[bool] = False
@@ -201,7 +201,7 @@ def test_who_is_not_remembered_counts_as_0_in_products() -> None:
         assert strategy.state.rule.products.tolist() == [3 * 2**2 + 2**2 + 3**2 + 4**2, 0.0, 0.0]
 
 
-def test_a_message_that_comes_twice_counts_once_for_every_memory() -> None:
+def test_repeated_task_updates_stored_vectors_once() -> None:
     rule = FedAvg(correction=Scaffold())
     _, strategy, grid = play(rule, population(2), [[0, 1]], delta, size=2, nodes=1)
     node = grid.nodes[0]

@@ -27,7 +27,7 @@ TOY: dict[str, Any] = {
 }
 
 
-def test_a_callback_hears_every_round_with_the_last_evaluation_and_moves_no_result(tmp_path: Path) -> None:
+def test_callback_receives_every_round_and_does_not_change_results(tmp_path: Path) -> None:
     heard: list[tuple[int, dict[str, float]]] = []
 
     def look(round: int, metrics: dict[str, float]) -> None:
@@ -46,7 +46,7 @@ def test_a_callback_hears_every_round_with_the_last_evaluation_and_moves_no_resu
         assert {round: metrics[metric] for round, metrics in heard if round in expected} == expected
 
 
-def test_true_stops_the_run_where_a_shorter_one_ends(tmp_path: Path) -> None:
+def test_callback_returning_true_stops_run(tmp_path: Path) -> None:
     short = fedsim.run(TOY | {"rounds": 3}, out=tmp_path / "short")
     run = fedsim.run(TOY, out=tmp_path / "run", callbacks=lambda round, metrics: round >= 3)
     assert (run.status, run.summary["rounds"]) == ("stopped", 3)
@@ -59,7 +59,7 @@ def test_true_stops_the_run_where_a_shorter_one_ends(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [2, 3])
 @pytest.mark.usefixtures("quick_hosts")
-def test_hosts_that_train_ahead_stop_after_the_same_round(end: int, tmp_path: Path) -> None:
+def test_callback_stops_in_same_round_on_worker_processes(end: int, tmp_path: Path) -> None:
     engines: list[dict[str, Any]] = [{"kind": "serial"}, {"kind": "processes", "hosts": 2}]
     ends = {}
     for engine in engines:
@@ -76,7 +76,7 @@ def test_hosts_that_train_ahead_stop_after_the_same_round(end: int, tmp_path: Pa
 
 
 @pytest.mark.parametrize("last", [3, 4])
-def test_a_callback_that_raises_is_reported_with_its_line_and_the_run_goes_on_later(last: int, tmp_path: Path) -> None:
+def test_callback_error_names_its_line_and_run_can_resume(last: int, tmp_path: Path) -> None:
     def wrong(round: int, metrics: dict[str, float]) -> None:
         if round == last:
             raise ValueError("no such thing")
@@ -91,13 +91,13 @@ def test_a_callback_that_raises_is_reported_with_its_line_and_the_run_goes_on_la
     assert fedsim.resume(tmp_path / "run").summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_what_cannot_be_called_is_rejected(tmp_path: Path) -> None:
+def test_non_callable_callback_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"callbacks: .* function"):
         fedsim.run(TOY, out=tmp_path / "run", callbacks=["print"])  # type: ignore[list-item]
     assert not (tmp_path / "run").exists()
 
 
-def test_a_run_shows_itself(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_has_progress_output_repr_html_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     quiet = fedsim.run(TOY, out=tmp_path / "quiet")
     assert capsys.readouterr().out == ""
     fedsim.run(TOY, out=tmp_path / "loud", verbose=True)
@@ -114,7 +114,7 @@ def test_a_run_shows_itself(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
 
 
 @pytest.mark.slow
-def test_a_comparison_shows_itself(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_comparison_has_progress_output_repr_html_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     two = ["fedavg", "fedstale:beta=0.3"]
     found = fedsim.compare(TOY, two, 2, out=tmp_path / "c", parallel=1, verbose=True)
     assert capsys.readouterr().out.count("completed") == 4

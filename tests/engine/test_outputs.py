@@ -42,14 +42,14 @@ def rows(run: fedsim.Run) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-def test_the_folder_holds_the_four_files_and_nothing_temporary(run: fedsim.Run) -> None:
+def test_run_folder_has_four_files_and_no_temporaries(run: fedsim.Run) -> None:
     visible = {path.name for path in run.folder.iterdir() if not path.name.startswith(".")}
     assert visible == {"scenario.yaml", "rounds.csv", "params.npz", "summary.json"}
     assert not list(run.folder.rglob("*.tmp"))
     assert not (run.folder / ".lock").exists()
 
 
-def test_the_scenario_left_behind_is_the_whole_scenario_with_its_hash_and_versions(run: fedsim.Run) -> None:
+def test_saved_scenario_has_defaults_hash_and_versions(run: fedsim.Run) -> None:
     text = (run.folder / "scenario.yaml").read_text()
     head = [line for line in text.splitlines() if line.startswith("# ")]
     assert head[0] == f"# scenario_hash: {run.summary['scenario_hash']}"
@@ -69,7 +69,7 @@ def test_rounds_csv_has_one_row_for_each_training_round(rows: list[dict[str, str
     assert [row["test_accuracy"] != "" for row in rows] == [False, True, False, True, True]
 
 
-def test_rounds_csv_tells_loss_norm_variance_seconds_and_bytes_of_each_round(rows: list[dict[str, str]]) -> None:
+def test_rounds_csv_has_loss_norms_timings_and_bytes(rows: list[dict[str, str]]) -> None:
     first = {name: float(value) for name, value in rows[0].items() if value}
     assert {"train_loss", "update_norm", "update_variance", "params_norm", "round_s", "train_s"} <= set(first)
     assert min(first["train_loss"], first["update_norm"], first["update_variance"]) > 0
@@ -78,7 +78,7 @@ def test_rounds_csv_tells_loss_norm_variance_seconds_and_bytes_of_each_round(row
     assert float(rows[1]["update_norm"]) == 0.0
 
 
-def test_the_update_variance_is_the_spread_of_the_deltas(tmp_path: Path) -> None:
+def test_update_variance_matches_hand_calculation(tmp_path: Path) -> None:
     scenario = {
         "name": "spread",
         "rounds": 1,
@@ -93,14 +93,14 @@ def test_the_update_variance_is_the_spread_of_the_deltas(tmp_path: Path) -> None
     assert found == pytest.approx(spread, rel=1e-6)
 
 
-def test_params_npz_holds_the_parameters_that_the_hash_is_of(run: fedsim.Run) -> None:
+def test_params_sha256_is_hash_of_params_npz(run: fedsim.Run) -> None:
     with np.load(run.folder / "params.npz") as params:
         assert sorted(params[name].shape for name in params.files) == [(10,), (10, 64)]
         flat = np.concatenate([params[name].ravel() for name in params.files]).astype("<f4")
     assert hashlib.sha256(flat.tobytes()).hexdigest() == run.summary["params_sha256"]
 
 
-def test_the_summary_has_every_promised_key(run: fedsim.Run) -> None:
+def test_summary_has_documented_keys(run: fedsim.Run) -> None:
     summary = json.loads((run.folder / "summary.json").read_text())
     assert summary == run.summary
     assert (summary["status"], summary["rounds"], summary["seed"]) == ("completed", 5, 7)
@@ -112,7 +112,7 @@ def test_the_summary_has_every_promised_key(run: fedsim.Run) -> None:
     assert summary["peak_rss_bytes"] > 10_000_000
 
 
-def test_the_schedule_hash_is_of_the_packed_schedule(run: fedsim.Run) -> None:
+def test_schedule_hash_is_hash_of_packed_schedule(run: fedsim.Run) -> None:
     there = np.zeros((5, 6), bool)
     for round, cohort in enumerate([[0, 1], [], [2, 3, 4], [0, 1], []]):
         there[round, cohort] = True
@@ -123,7 +123,7 @@ def test_the_schedule_hash_is_of_the_packed_schedule(run: fedsim.Run) -> None:
     "change",
     [{"name": "another"}, {"evaluate__every": 5}, {"rounds": 6}, {"engine__kind": "ray"}, {"checkpoint__every": 2}],
 )
-def test_what_changes_no_result_does_not_change_the_scenario_hash(run: fedsim.Run, change: dict[str, Any]) -> None:
+def test_keys_without_effect_on_results_keep_scenario_hash(run: fedsim.Run, change: dict[str, Any]) -> None:
     from fedsim.api import read
 
     assert scenario_hash(read(SMALL, change)) == run.summary["scenario_hash"]
@@ -132,13 +132,13 @@ def test_what_changes_no_result_does_not_change_the_scenario_hash(run: fedsim.Ru
 @pytest.mark.parametrize(
     "change", [{"seed": 8}, {"engine": {"kind": "serial", "nodes": 2}}, {"client__lr": 0.2}, {"client__lane": 2}]
 )
-def test_what_can_change_a_bit_changes_the_scenario_hash(run: fedsim.Run, change: dict[str, Any]) -> None:
+def test_keys_that_affect_results_change_scenario_hash(run: fedsim.Run, change: dict[str, Any]) -> None:
     from fedsim.api import read
 
     assert scenario_hash(read(SMALL, change)) != run.summary["scenario_hash"]
 
 
-def test_a_taken_folder_is_rejected_unless_overwrite_is_said(tmp_path: Path) -> None:
+def test_non_empty_folder_needs_overwrite(tmp_path: Path) -> None:
     first = fedsim.run(SMALL, out=tmp_path / "run")
     before = {path.name: path.read_bytes() for path in first.folder.iterdir() if path.is_file()}
     with pytest.raises(ScenarioError, match=r"is not empty; .* --overwrite"):
@@ -148,21 +148,21 @@ def test_a_taken_folder_is_rejected_unless_overwrite_is_said(tmp_path: Path) -> 
     assert json.loads((first.folder / "summary.json").read_text())["seed"] == second.summary["seed"] == 8
 
 
-def test_overwrite_replaces_runs_and_nothing_else(tmp_path: Path) -> None:
+def test_overwrite_rejects_folder_without_run(tmp_path: Path) -> None:
     (tmp_path / "precious.txt").write_text("thesis")
     with pytest.raises(ScenarioError, match=r"--out .*--overwrite"):
         fedsim.run(SMALL, out=tmp_path, overwrite=True)
     assert [path.name for path in tmp_path.iterdir()] == ["precious.txt"]
 
 
-def test_files_of_others_survive_an_overwrite(tmp_path: Path) -> None:
+def test_overwrite_keeps_user_files(tmp_path: Path) -> None:
     run = fedsim.run(SMALL, out=tmp_path / "run")
     (run.folder / "notes.txt").write_text("seen")
     fedsim.run(SMALL, out=tmp_path / "run", overwrite=True)
     assert (run.folder / "notes.txt").read_text() == "seen"
 
 
-def test_a_folder_let_go_of_while_the_next_one_asks_for_it_is_the_next_one_s(
+def test_lock_released_during_acquisition_goes_to_next_owner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = [RunFolder(tmp_path)]
@@ -181,13 +181,13 @@ def test_a_folder_let_go_of_while_the_next_one_asks_for_it_is_the_next_one_s(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_in_the_place_of_the_folder_is_rejected(tmp_path: Path) -> None:
+def test_file_as_output_folder_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "run").write_text("")
     with pytest.raises(ScenarioError, match=r"--out .*/run: "):
         fedsim.run(SMALL, out=tmp_path / "run")
 
 
-def test_a_place_that_cannot_be_written_is_a_disk_error_with_8() -> None:
+def test_unwritable_output_folder_exits_with_code_8() -> None:
     with pytest.raises(DiskError, match="/proc") as caught:
         fedsim.run(SMALL, out="/proc/run")
     assert caught.value.exit_code == 8

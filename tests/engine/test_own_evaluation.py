@@ -52,7 +52,7 @@ def accuracy(params: npt.NDArray[np.float32], experiment: Experiment, data: Any,
 
 
 @pytest.mark.parametrize("world", [WORLD, APART], ids=["training examples", "own test part"])
-def test_what_is_reported_is_what_a_loop_over_clients_finds(world: dict[str, Any]) -> None:
+def test_client_metrics_match_loop_over_clients(world: dict[str, Any]) -> None:
     experiment = made(world)
     assert experiment.judge is not None
     params, data = params_of(experiment), experiment.data
@@ -72,7 +72,7 @@ def test_what_is_reported_is_what_a_loop_over_clients_finds(world: dict[str, Any
     assert set(found) == set(experiment.judge.names)
 
 
-def test_a_personal_model_is_the_clients_own_training_judged_alone() -> None:
+def test_personal_metrics_match_separate_fine_tuning() -> None:
     experiment = made(APART, personal_epochs=2)
     assert experiment.judge is not None
     params, data, scenario = params_of(experiment), experiment.data, experiment.scenario
@@ -88,7 +88,7 @@ def test_a_personal_model_is_the_clients_own_training_judged_alone() -> None:
     assert found["personal_accuracy_mean"] > found["client_accuracy_mean"]
 
 
-def test_lower_is_worse_or_better_as_the_metric_says_and_nan_is_nobody() -> None:
+def test_worst_decile_follows_metric_direction_and_ignores_nan() -> None:
     values = np.array([3.0, np.nan, 1.0, 2.0])
     assert summarize_distribution("client_mse", values, "lower")["client_mse_worst_decile"] == 3.0
     assert summarize_distribution("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
@@ -98,7 +98,7 @@ def test_lower_is_worse_or_better_as_the_metric_says_and_nan_is_nobody() -> None
     assert [told["m_p1"], told["m_p2"], told["m_p10"]] == [0.5, 2.0, 10.0]
 
 
-def test_a_few_clients_are_drawn_once_by_key() -> None:
+def test_evaluated_clients_are_sampled_by_seed() -> None:
     few = made(clients=5).judge
     assert few is not None
     assert len(few.clients.clients) == 5
@@ -110,7 +110,7 @@ def test_a_few_clients_are_drawn_once_by_key() -> None:
     assert few.probabilities is None  # fewer than ten have no tenths
 
 
-def test_the_first_metric_of_the_task_gives_the_names(tmp_path: Path) -> None:
+def test_first_task_metric_names_client_metrics(tmp_path: Path) -> None:
     stream = np.random.default_rng(2)
     x = stream.standard_normal((120, 3)).astype(np.float32)
     y = (x @ np.array([1.0, -2.0, 0.5]) + 0.1).astype(np.float32)
@@ -124,7 +124,7 @@ def test_the_first_metric_of_the_task_gives_the_names(tmp_path: Path) -> None:
     assert not any(name.startswith("client_accuracy") for name in final)
 
 
-def test_it_moves_no_result_and_a_resumed_run_tells_the_same(tmp_path: Path) -> None:
+def test_client_evaluation_keeps_results_and_resumes_identically(tmp_path: Path) -> None:
     plain = fedsim.run(WORLD, out=tmp_path / "plain").summary
     judged = fedsim.run(WORLD, out=tmp_path / "judged", evaluate=ASKED).summary
     for key in ("params_sha256", "scenario_hash", "schedule_hash"):
@@ -137,14 +137,14 @@ def test_it_moves_no_result_and_a_resumed_run_tells_the_same(tmp_path: Path) -> 
     assert {"client_accuracy_mean", "client_accuracy_p10", "personal_accuracy_mean"} <= set(columns)
 
 
-def test_hosts_tell_what_one_process_tells(two_hosts: dict[str, Any], tmp_path: Path) -> None:
+def test_two_hosts_equal_serial(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     alone = fedsim.run(APART, out=tmp_path / "alone", evaluate=ASKED).summary
     hosts = fedsim.run(APART, out=tmp_path / "hosts", evaluate=ASKED, engine=two_hosts).summary
     assert hosts["final"] == alone["final"]
     assert hosts["params_sha256"] == alone["params_sha256"]
 
 
-def test_parts_of_their_own_are_a_share_of_each_client_and_nobody_trains_on_them() -> None:
+def test_client_test_split_is_disjoint_from_training_data() -> None:
     whole, apart = made().data, made(APART).data
     own: Any = apart.own_test  # type: ignore[attr-defined]
     np.testing.assert_array_equal(own.num_examples, np.floor(whole.num_examples * 0.25 + 1e-9))
@@ -161,7 +161,7 @@ def test_parts_of_their_own_are_a_share_of_each_client_and_nobody_trains_on_them
     np.testing.assert_array_equal(test.x, other.x)
 
 
-def test_data_of_ones_own_mark_what_clients_hold_out(tmp_path: Path) -> None:
+def test_custom_data_can_mark_client_test_examples(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(
         "import numpy as np\n"
         "def load(broken=False):\n"
@@ -206,12 +206,12 @@ def test_data_of_ones_own_mark_what_clients_hold_out(tmp_path: Path) -> None:
     ],
     ids=["gossip", "too many", "who", "stop", "no metric", "quadratic"],
 )
-def test_what_has_no_meaning_is_rejected_with_the_reason(changes: dict[str, Any], message: str) -> None:
+def test_unsupported_client_evaluation_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         read(WORLD | {"evaluate": {"clients": "all"}} | changes, {})
 
 
-def test_an_own_part_that_would_be_empty_is_rejected() -> None:
+def test_empty_client_test_split_is_rejected() -> None:
     data = WORLD["data"] | {"test_per_client": 0.001}
     with pytest.raises(ScenarioError, match=r"data.test_per_client: 0.001 of each client's examples"):
         build(read(WORLD | {"data": data}, {}))

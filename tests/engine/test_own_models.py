@@ -112,7 +112,7 @@ def test_a_run_equals_a_plain_loop_that_averages_state_dicts(mode: str, tmp_path
         assert int(found["norm.num_batches_tracked"].item()) in (3 * 2, 3 * 3)
 
 
-def test_memories_never_correct_buffers(tmp_path: Path) -> None:
+def test_stored_updates_do_not_affect_buffers(tmp_path: Path) -> None:
     for name in ("fedavg", "fedvarp", "fedstale"):
         options = {"probabilities": "estimated"} if name == "fedstale" else {}
         run(Normalised(), tmp_path / name, strategy={"name": name, **options}, rounds=1)
@@ -121,7 +121,7 @@ def test_memories_never_correct_buffers(tmp_path: Path) -> None:
     assert np.array_equal(means[0], means[2])
 
 
-def test_buffers_count_as_traffic_where_they_travel(tmp_path: Path) -> None:
+def test_only_averaged_buffers_count_as_traffic(tmp_path: Path) -> None:
     buffers, parameters = 12 * 4 * 2 + 8, 4 * (64 * 12 + 12 + 24 + 12 * 10 + 10)
     for mode, each in (("average", parameters + buffers), ("local", parameters), ("frozen", parameters)):
         rows = run(Normalised(buffers=mode), tmp_path / mode, rounds=1).rounds  # type: ignore[arg-type]
@@ -129,7 +129,7 @@ def test_buffers_count_as_traffic_where_they_travel(tmp_path: Path) -> None:
         assert (told["bytes_down"], told["bytes_up"]) == (3 * each, 3 * each)
 
 
-def test_two_runs_are_equal_and_another_seed_is_another_module(tmp_path: Path) -> None:
+def test_same_seed_repeats_and_other_seed_differs(tmp_path: Path) -> None:
     before = torch.get_rng_state()
     first, again = (run(Normalised(), tmp_path / name).summary["params_sha256"] for name in ("one", "two"))
     other = run(Normalised(), tmp_path / "three", seed=4).summary["params_sha256"]
@@ -138,7 +138,7 @@ def test_two_runs_are_equal_and_another_seed_is_another_module(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("lane", ["auto", 1])
-def test_only_the_adapter_of_a_frozen_base_moves_and_travels(lane: Any, tmp_path: Path) -> None:
+def test_only_trainable_adapter_is_updated_and_sent(lane: Any, tmp_path: Path) -> None:
     found = run(LowRank(), tmp_path / "run", client={**WORLD["client"], "lane": lane})
     base = build(LowRank(), (64,), 10, 3).state_dict()["base.weight"].numpy()
     assert np.array_equal(saved(tmp_path / "run")["base.weight"], base)
@@ -164,7 +164,7 @@ class Tied(nn.Module):
         return out
 
 
-def test_a_trained_module_is_got_back_from_its_run(tmp_path: Path) -> None:
+def test_trained_module_can_be_loaded_from_params_npz(tmp_path: Path) -> None:
     told = fedsim.run(WORLD, model=Tied, out=tmp_path / "run")
     module = Tied()
     module.load_state_dict({name: torch.from_numpy(value) for name, value in saved(told.folder).items()})
@@ -181,7 +181,7 @@ def test_a_trained_module_is_got_back_from_its_run(tmp_path: Path) -> None:
         assert value.tobytes() == saved(told.folder)[name].tobytes(), name
 
 
-def test_a_run_of_a_version_that_saved_only_what_trains_is_verified(tmp_path: Path) -> None:
+def test_verify_accepts_old_run_without_frozen_tensors(tmp_path: Path) -> None:
     told = fedsim.run(WORLD, model=Tied, out=tmp_path / "run", rounds=1)
     arrays = {name: value for name, value in saved(told.folder).items() if not name.startswith("base")}
     np.savez(told.folder / "params.npz", **arrays)
@@ -192,7 +192,7 @@ def test_a_run_of_a_version_that_saved_only_what_trains_is_verified(tmp_path: Pa
     assert verify(told.folder).differences == ("params.npz: scale differs",)
 
 
-def test_a_file_gives_the_starting_values(tmp_path: Path) -> None:
+def test_initial_weights_are_loaded_from_file(tmp_path: Path) -> None:
     experiment = experiment_of(read(WORLD, {}))
     module = build(Normalised(), experiment.data.input_shape, 10, 99)
     with torch.no_grad():
@@ -219,7 +219,7 @@ def test_a_file_gives_the_starting_values(tmp_path: Path) -> None:
     assert "holds norm.bias of shape (3,), but the model expects shape (12,)" in text
 
 
-def test_a_shipped_model_starts_from_a_file_or_as_the_module_does(tmp_path: Path) -> None:
+def test_builtin_model_starts_from_file_or_module_init(tmp_path: Path) -> None:
     data = experiment_of(read(WORLD, {})).data
     module = build(Mlp(init="module"), data.input_shape, 10, 3)
     (tmp_path / "w.safetensors").write_bytes(b"nothing")
@@ -234,7 +234,7 @@ def test_a_shipped_model_starts_from_a_file_or_as_the_module_does(tmp_path: Path
     assert from_file.summary["scenario_hash"] != own.summary["scenario_hash"]
 
 
-def test_gossip_keeps_buffers_and_starts_each_node_by_its_own_draw(tmp_path: Path) -> None:
+def test_gossip_keeps_buffers_and_initializes_clients_separately(tmp_path: Path) -> None:
     strategy = {"name": "gossip", "correction": "variance"}
     shas = {}
     for mode in ("average", "local"):
@@ -248,7 +248,7 @@ def test_gossip_keeps_buffers_and_starts_each_node_by_its_own_draw(tmp_path: Pat
     assert np.array_equal(made.create_initial_model(1), made.create_initial_model(1))
 
 
-def test_stock_strategies_average_buffers_beside_what_they_see(tmp_path: Path) -> None:
+def test_builtin_flower_strategy_averages_buffers(tmp_path: Path) -> None:
     stock = {
         "strategy": {"name": "stock", "flower": "FedAvg"},
         "engine": {"kind": "serial", "nodes": 5},
@@ -260,13 +260,13 @@ def test_stock_strategies_average_buffers_beside_what_they_see(tmp_path: Path) -
         np.testing.assert_allclose(one[name], other[name], rtol=1e-4, atol=1e-5)
 
 
-def test_layers_by_reference_are_the_shipped_mlp(tmp_path: Path) -> None:
+def test_custom_mlp_equals_builtin_mlp(tmp_path: Path) -> None:
     own, shipped = run(Layers(), tmp_path / "own"), run(Mlp(init="module"), tmp_path / "shipped")
     assert own.summary["params_sha256"] == shipped.summary["params_sha256"]
 
 
 @pytest.mark.parametrize("mode", ["average", "local"])
-def test_hosts_give_identical_results_to_batch_normalization_and_dropout(
+def test_two_hosts_equal_serial_with_batch_norm_and_dropout(
     mode: str, tmp_path: Path, two_hosts: dict[str, Any]
 ) -> None:
     found = [
@@ -296,7 +296,7 @@ class Net(nn.Module):
 
 
 @pytest.mark.parametrize("mode", ["average", "local"])
-def test_a_resumed_run_of_a_file_has_the_results_of_an_undisturbed_one(mode: str, tmp_path: Path) -> None:
+def test_resumed_custom_model_equals_uninterrupted_run(mode: str, tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NET)
     model = {"name": "./net.py:Net", "hidden": 12, "buffers": mode}
     text = json.dumps({**WORLD, "model": model, "rounds": 6, "checkpoint": {"every": 2}})
@@ -319,7 +319,7 @@ def test_an_example_runs_from_its_own_folder(name: str, tmp_path: Path) -> None:
     assert found.final["test_accuracy"] > 0.5
 
 
-def test_the_module_of_the_page_runs_and_is_got_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_manual_example_trains_and_reloads_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (ROOT / "docs" / "how-to/custom-model.md").read_text()
     for file, language in (("net.py", "python"), ("scenario.yaml", "yaml")):
         (text,) = re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
@@ -333,12 +333,12 @@ def test_the_module_of_the_page_runs_and_is_got_back(tmp_path: Path, monkeypatch
     assert found["module"].norm.num_batches_tracked > 0
 
 
-def test_a_wrong_answer_is_reported_with_the_line_that_gives_it(tmp_path: Path) -> None:
+def test_wrong_output_shape_is_reported_with_source_line(tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NET.replace("self.out(self.drop", "(self.drop"))
     with pytest.raises(ScenarioError, match=r"net.py:14\) returns shape \(4, 8\) for 4 examples; it must be"):
         fedsim.run({**WORLD, "model": {"name": str(tmp_path / "net.py:Net")}}, out=tmp_path / "run")
 
 
-def test_a_wrong_word_alone_is_reported_with_the_one_that_was_meant() -> None:
+def test_misspelled_model_name_gets_suggestion() -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*'mlp'\?"):
         fedsim.run(WORLD, model="mlpp")

@@ -41,7 +41,7 @@ def probed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, floa
 
 
 @pytest.mark.slow
-def test_the_probe_shows_the_whole_family(probed: dict[str, dict[str, float]]) -> None:
+def test_probe_reports_all_default_strategies(probed: dict[str, dict[str, float]]) -> None:
     assert set(probed) == {
         "this", "fedavg", "fedavg_population", "fedavg_inverse_probability", "fedvarp", "fedvarp_inverse_probability",
         "fedau", "mifa", "fedstale_0", "fedstale_0.7", "fedstale_1", "fedar", "fednova",
@@ -64,17 +64,17 @@ def test_sampled_bias_agrees_with_the_closed_form_within_its_error(probed: dict[
             assert abs(found["bias2"] - bias2) <= 4 * noise + 1e-12, tag
 
 
-def test_the_unbiased_forms_have_no_bias(probed: dict[str, dict[str, float]]) -> None:
+def test_unbiased_rules_have_zero_bias(probed: dict[str, dict[str, float]]) -> None:
     for tag in ("this", "fedavg_inverse_probability", "fedvarp_inverse_probability", "fedstale_0.7", "fedstale_1"):
         assert probed[tag]["bias2_exact"] <= 1e-12 * (1 + probed[tag]["variance_exact"])
 
 
-def test_a_strategy_equals_its_own_shadow(probed: dict[str, dict[str, float]]) -> None:
+def test_own_strategy_equals_same_compared_rule(probed: dict[str, dict[str, float]]) -> None:
     assert probed["this"] == probed["fedstale_0.7"]
     assert probed["fedstale_0"]["variance"] == pytest.approx(probed["fedavg_inverse_probability"]["variance"])
 
 
-def test_a_probe_changes_no_result_of_the_run(tmp_path: Path) -> None:
+def test_probe_does_not_change_results(tmp_path: Path) -> None:
     plain = {**SCENARIO, "probe": None}
     with_probe = fedsim.run(SCENARIO, out=tmp_path / "a", probe__draws=2)
     without = fedsim.run(plain, out=tmp_path / "b")
@@ -82,7 +82,7 @@ def test_a_probe_changes_no_result_of_the_run(tmp_path: Path) -> None:
     assert with_probe.summary["scenario_hash"] == without.summary["scenario_hash"]
 
 
-def test_the_probe_works_for_rules_without_memory_and_for_chains(tmp_path: Path) -> None:
+def test_probe_supports_stateless_rules_and_markov_participation(tmp_path: Path) -> None:
     run = fedsim.run(
         {
             **SCENARIO,
@@ -98,19 +98,19 @@ def test_the_probe_works_for_rules_without_memory_and_for_chains(tmp_path: Path)
 
 
 @pytest.mark.parametrize("participation", [{"kind": "schedule", "cohorts": [[0, 1], [2]]}])
-def test_a_single_history_cannot_be_probed(participation: Any, tmp_path: Path) -> None:
+def test_fixed_schedule_cannot_be_probed(participation: Any, tmp_path: Path) -> None:
     fixed = {**SCENARIO, "participation": participation, "strategy": {"name": "fedavg"}}
     with pytest.raises(ScenarioError, match=r"probe: .* schedule"):
         fedsim.run(from_dict(fixed), out=tmp_path / "run")
 
 
 @pytest.mark.parametrize("strategy", [{"name": "fisher"}, {"name": "fedavg", "correction": {"name": "fedadmm"}}])
-def test_what_is_made_of_other_vectors_is_rejected_with_the_scenario(strategy: dict[str, Any]) -> None:
+def test_rules_that_aggregate_other_vectors_cannot_be_probed(strategy: dict[str, Any]) -> None:
     with pytest.raises(ScenarioError, match=r"probe: .* vectors "):
         from_dict({**SCENARIO, "strategy": strategy})
 
 
-def test_a_long_vector_is_probed_through_a_sketch(tmp_path: Path) -> None:
+def test_large_model_is_probed_with_random_projection(tmp_path: Path) -> None:
     wide = {**SCENARIO, "model": {"name": "mlp", "hidden": [160]}, "rounds": 6, "probe": {"every": 6, "draws": 20}}
     run = fedsim.run(wide, out=tmp_path / "run")
     found = run.summary["probe"]["fedavg_inverse_probability"]
@@ -133,26 +133,26 @@ def clipped(**changes: Any) -> Scenario:
     return replace(from_dict({**SCENARIO, "strategy": {"name": "fedavg"}, **changes}), strategy=Clipped())
 
 
-def test_a_rule_that_is_not_linear_is_probed_by_drawing_alone(tmp_path: Path) -> None:
+def test_nonlinear_rule_has_only_sampled_estimates(tmp_path: Path) -> None:
     run = fedsim.run(clipped(rounds=6, probe={"every": 6, "draws": 50}), out=tmp_path / "run")
     own = run.summary["probe"]["this"]
     assert set(own) == {"bias2", "variance", "error"}
     assert 0 < own["variance"] < 1e-6 < run.summary["probe"]["fedavg"]["variance"]
 
 
-def test_a_rule_that_is_not_linear_has_no_effective_weights(tmp_path: Path) -> None:
+def test_nonlinear_rule_has_no_effective_weights(tmp_path: Path) -> None:
     run = fedsim.run(clipped(rounds=2, probe=None), out=tmp_path / "run")
     assert not run.rounds.query("metric == 'train_loss'").empty
     assert run.rounds.query("metric == 'objective_tv'").empty
 
 
-def test_a_rule_that_is_not_linear_cannot_be_probed_through_a_sketch(tmp_path: Path) -> None:
+def test_nonlinear_rule_cannot_be_probed_on_large_model(tmp_path: Path) -> None:
     wide = clipped(model={"name": "mlp", "hidden": [160]})
     with pytest.raises(ScenarioError, match=r"probe: .*fedavg.*\b8192\b"):
         fedsim.run(wide, out=tmp_path / "run")
 
 
-def test_every_linear_rule_of_the_catalogue_is_in_the_family() -> None:
+def test_default_strategies_include_every_linear_rule() -> None:
     shown = list_default_strategies({}, buffered=True)
     assert {"fedbuff", "ace"} <= shown.keys() - list_default_strategies({}).keys()
     # fedavg whose clients send something else, and rules that are not linear in what they send

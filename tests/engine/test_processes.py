@@ -35,7 +35,7 @@ WORLD: dict[str, Any] = {
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("name", ["fedstale", "gossip"])
-def test_any_number_of_hosts_gives_the_serial_results_whole_and_resumed(name: str, tmp_path: Path) -> None:
+def test_worker_processes_equal_serial_also_after_resume(name: str, tmp_path: Path) -> None:
     world = WORLD | ({} if name == "fedstale" else {"strategy": {"name": name}, "probe": None, "memory": {}})
     alone = fedsim.run(world, out=tmp_path / "alone", engine={"kind": "serial"})
     for hosts in (1, 3):
@@ -53,7 +53,7 @@ def choice(**changes: Any) -> tuple[str, str]:
     return engine.kind, why
 
 
-def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_uses_processes_only_for_long_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 2)
     kind, why = choice()
     assert kind == "serial"
@@ -67,7 +67,7 @@ def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.Monk
     assert choice(**much)[1].startswith("serial: there is only one core")
 
 
-def test_an_address_is_ray_there_and_hosts_are_a_bound() -> None:
+def test_auto_respects_address_and_host_limit() -> None:
     assert choice(engine={"kind": "auto", "address": "head:6379", "hosts": "auto"})[0] == "ray"
     assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is only one host")
     with pytest.raises(ScenarioError, match=r"engine\.address: .*'nowhere'"):
@@ -75,7 +75,7 @@ def test_an_address_is_ray_there_and_hosts_are_a_bound() -> None:
 
 
 @pytest.mark.parametrize("address", [None, "head:6379"])
-def test_gpus_are_ray_for_a_run_and_for_those_of_a_study(address: str | None) -> None:
+def test_gpus_per_host_selects_ray_for_runs_and_studies(address: str | None) -> None:
     scenario = read(WORLD | {"engine": {"kind": "auto", "nodes": 2, "gpus_per_host": 0.5, "address": address}}, {})
     assert isinstance(scenario.engine, Auto)
     wanted = Ray(nodes=2, gpus_per_host=0.5, address=address or "local")
@@ -86,13 +86,13 @@ def test_gpus_are_ray_for_a_run_and_for_those_of_a_study(address: str | None) ->
     )
 
 
-def test_what_was_taken_is_in_the_summary(tmp_path: Path) -> None:
+def test_summary_explains_chosen_engine(tmp_path: Path) -> None:
     run = fedsim.run(WORLD, rounds=2, out=tmp_path / "run")
     assert run.summary["engine"]["kind"] == "serial"
     assert run.summary["engine"]["chosen"].startswith("serial: ")
 
 
-def test_a_time_limit_off_the_main_thread_takes_processes() -> None:
+def test_timeout_outside_main_thread_selects_processes() -> None:
     found: list[str] = []
     thread = threading.Thread(target=lambda: found.append(choice(client={"timeout_s": 9.0})[0]))
     thread.start()

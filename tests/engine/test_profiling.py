@@ -32,7 +32,7 @@ def adds_up(found: Profile) -> None:
             assert set(phases) <= set(PHASES)
 
 
-def test_a_serial_profile_is_of_one_actor_whose_phases_add_up_to_the_round(tmp_path: Path) -> None:
+def test_serial_profile_phases_add_up_to_round_time(tmp_path: Path) -> None:
     found = profile_run(read(SCENARIO, {}), tmp_path / "run")
     assert found.actors == ["this process"]
     assert [one.round for one in found.rounds] == [2, 3, 4, 5, 6]
@@ -77,7 +77,7 @@ def test_the_command_prints_a_table_with_the_meaning_of_each_phase(
     assert (tmp_path / "out" / "rounds.csv").is_file()
 
 
-def test_a_profile_leaves_nothing_where_it_was_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profile_leaves_no_files_in_working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "s.yaml"
     file.write_text("name: p\nrounds: 1\ndata: {dataset: quadratic, centers: [[0.0], [2.0]]}\n")

@@ -34,7 +34,7 @@ TOY: dict[str, Any] = {
 }
 
 
-def test_a_run_of_a_mapping_returns_its_numbers_as_a_tidy_frame(tmp_path: Path) -> None:
+def test_run_returns_metrics_as_tidy_frame(tmp_path: Path) -> None:
     run = fedsim.run(TOY, out=tmp_path / "run")
     assert run.status == "completed"
     assert run.folder == tmp_path / "run"
@@ -55,7 +55,7 @@ def test_keywords_override_dotted_keys(tmp_path: Path) -> None:
     assert run.summary["seed"] == 9
 
 
-def test_a_strategy_may_be_given_whole(tmp_path: Path) -> None:
+def test_strategy_keyword_replaces_whole_section(tmp_path: Path) -> None:
     run = fedsim.run(TOY, out=tmp_path / "run", strategy={"name": "fedstale", "beta": 0.25})
     assert run.summary["strategy"] == "fedstale"
 
@@ -81,7 +81,7 @@ class Level(Enum):
         ("compare", [FedAvg(), {"name": "fedstale", "beta": np.float64(0.5)}], (FedAvg(), FedStale(beta=0.5))),
     ],
 )
-def test_overrides_are_values_of_python(key: str, value: Any, plain: Any) -> None:
+def test_overrides_accept_numpy_and_python_values(key: str, value: Any, plain: Any) -> None:
     found: Any = read(TOY, {key: value})
     for name in key.split("__"):
         found = getattr(found, name)
@@ -90,7 +90,7 @@ def test_overrides_are_values_of_python(key: str, value: Any, plain: Any) -> Non
 
 
 @pytest.mark.parametrize("flags", [pytest.param([], marks=pytest.mark.full), ["-O"]], ids=["plain", "optimised"])
-def test_a_scenario_that_was_read_before_takes_overrides_also_without_asserts(tmp_path: Path, flags: list[str]) -> None:
+def test_overrides_apply_to_scenario_object_without_asserts(tmp_path: Path, flags: list[str]) -> None:
     script = (
         "import fedsim, sys\nfrom fedsim.scenario import from_dict\n"
         f"print(fedsim.run(from_dict({TOY!r}), out={str(tmp_path / 'run')!r}, rounds=4).summary['rounds'])"
@@ -99,19 +99,19 @@ def test_a_scenario_that_was_read_before_takes_overrides_also_without_asserts(tm
     assert done.stdout == "4\n"
 
 
-def test_a_scenario_that_was_read_before_is_swept(tmp_path: Path) -> None:
+def test_sweep_accepts_scenario_object(tmp_path: Path) -> None:
     scenario = from_dict(TOY | {"sweep": {"client.lr": [0.1, 0.2]}})
     found = fedsim.sweep(scenario, rounds=2, out=tmp_path / "all", parallel=1)
     assert [(point.values["client.lr"], point.scenario.rounds) for point in found.points] == [(0.1, 2), (0.2, 2)]
 
 
-def test_wrong_overrides_of_a_scenario_are_reported_as_of_a_file() -> None:
+def test_invalid_override_of_scenario_object_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="rounds: "):
         fedsim.run(from_dict(TOY), rounds=-4)
 
 
 @pytest.mark.parametrize("value", [{1, 2}, b"fedavg", object(), dict])
-def test_what_is_no_strategy_is_rejected_by_its_type(value: Any) -> None:
+def test_strategy_of_wrong_type_is_rejected(value: Any) -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.name: "):
         fedsim.run(TOY, strategy=value)
     with pytest.raises(ScenarioError, match=r"must be a strategy: .* is not"):
@@ -119,25 +119,25 @@ def test_what_is_no_strategy_is_rejected_by_its_type(value: Any) -> None:
 
 
 @pytest.mark.parametrize("strategies", [FedStale(beta=0.5), {"name": "fedstale", "beta": np.float32(0.5)}])
-def test_one_strategy_is_compared_as_a_list_of_one_is(tmp_path: Path, strategies: Any) -> None:
+def test_compare_accepts_single_strategy(tmp_path: Path, strategies: Any) -> None:
     found = fedsim.compare(TOY, strategies, seeds=np.array([3]), out=tmp_path / "all", rounds=np.int32(2))
     assert (found.labels, found.seeds) == (["fedstale"], (3,))
 
 
 @pytest.mark.parametrize("seeds", [1.5, "1,2", [0.5], None])
-def test_seeds_that_are_no_whole_numbers_are_rejected(seeds: Any) -> None:
+def test_non_integer_seeds_are_rejected(seeds: Any) -> None:
     with pytest.raises(ScenarioError, match="--seeds: "):
         fedsim.compare(TOY, seeds=seeds)
 
 
-def test_a_time_limit_outside_the_main_thread_is_rejected_and_no_client_is_blamed() -> None:
+def test_timeout_outside_main_thread_is_rejected() -> None:
     with ThreadPoolExecutor(1) as pool:
         run = pool.submit(fedsim.run, TOY, client__timeout_s=5.0, engine__kind="serial")
         with pytest.raises(ScenarioError, match=r"client\.timeout_s: .*thread"):
             run.result()
 
 
-def test_as_many_probabilities_as_clients_are_asked_for_where_only_the_file_counts_them(tmp_path: Path) -> None:
+def test_probability_count_is_checked_against_loaded_data(tmp_path: Path) -> None:
     np.savez(tmp_path / "own.npz", x=np.ones((40, 2)), y=np.arange(40) % 2, client=np.arange(40) % 4)
     data = {"dataset": "npz", "path": "own.npz", "partition": {"kind": "natural", "column": "client"}}
     sections = {"data": data, "model": {"name": "linear"}, "strategy": {"name": "fedstale", "probabilities": [0.5]}}
@@ -145,7 +145,7 @@ def test_as_many_probabilities_as_clients_are_asked_for_where_only_the_file_coun
         fedsim.run(TOY | sections, folder=tmp_path, out=tmp_path / "run")
 
 
-def test_the_same_numbers_are_loaded_from_the_store(tmp_path: Path) -> None:
+def test_load_returns_same_metrics_as_run(tmp_path: Path) -> None:
     runs = [fedsim.run(TOY, out=tmp_path / str(seed), seed=seed) for seed in (1, 2)]
     everything = fedsim.load(tmp_path)
     assert set(everything["run"]) == {run.id for run in runs}
@@ -168,7 +168,7 @@ def test_importing_fedsim_loads_neither_torch_nor_ray_nor_flower() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_the_readme_example_runs_and_prints_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readme_example_prints_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     readme = Path("README.md").read_text()
     example = re.search(r"```python\n(.*?)```", readme, re.DOTALL)
     assert example is not None
@@ -182,7 +182,7 @@ def test_the_readme_example_runs_and_prints_what_it_says(tmp_path: Path, monkeyp
     assert done.stdout.splitlines() == expected
 
 
-def test_a_run_of_a_sweep_says_that_it_is_none_of_its_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_run_warns_that_sweep_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     swept = TOY | {"rounds": 1, "sweep": {"client.lr": [0.1, 0.2], "seed": [1, 2, 3]}}
     fedsim.run(swept, out=tmp_path / "run")
     assert "sweep: warning: " in caplog.text

@@ -76,7 +76,7 @@ def test_node_ids_are_the_same_in_every_round_and_grid(server: Server) -> None:
     assert list(server.grid.get_node_ids()) == [1, 2, 3]
 
 
-def test_replies_come_in_the_order_of_the_ids_asked_for(server: Server) -> None:
+def test_replies_follow_order_of_requested_ids(server: Server) -> None:
     ids = list(server.grid.push_messages(server.ask(1)))
     replies = list(server.grid.pull_messages(ids[::-1]))
     assert [reply.metadata.reply_to_message_id for reply in replies] == ids[::-1]
@@ -94,7 +94,7 @@ def test_the_order_in_which_replies_arrive_changes_no_result(experiment: Experim
     assert ends[0] == ends[1]
 
 
-def test_a_round_asked_again_gives_the_same_reply_and_counts_once(experiment: Experiment, tmp_path: Path) -> None:
+def test_repeated_round_updates_state_once(experiment: Experiment, tmp_path: Path) -> None:
     ends = []
     for repetitions in (1, 3):
         with open_grid(experiment, tmp_path) as grid:
@@ -107,7 +107,7 @@ def test_a_round_asked_again_gives_the_same_reply_and_counts_once(experiment: Ex
     assert ends[0] == ends[1]
 
 
-def test_the_mean_memory_at_the_server_is_that_of_the_memories(server: Server, experiment: Experiment) -> None:
+def test_running_mean_matches_stored_updates(server: Server, experiment: Experiment) -> None:
     for round in range(1, 5):
         server.strategy.aggregate_train(round, server.grid.send_and_receive(server.ask(round)))
     assert server.strategy.state is not None

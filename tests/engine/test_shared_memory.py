@@ -32,7 +32,7 @@ def shared() -> Any:
     made.close()
 
 
-def test_another_process_reads_what_was_written(shared: SharedMemory) -> None:
+def test_other_process_reads_written_arrays(shared: SharedMemory) -> None:
     arrays = [np.arange(5, dtype=np.float32), np.linspace(0, 1, 1001), np.zeros((0, 3)), np.array(7.0)]
     for array, posted in zip(arrays, shared.write(arrays), strict=True):
         done = subprocess.run([sys.executable, "-c", READ, repr(astuple(posted))], capture_output=True, check=True)
@@ -40,7 +40,7 @@ def test_another_process_reads_what_was_written(shared: SharedMemory) -> None:
         assert posted.offset % 64 == 0
 
 
-def test_a_reader_follows_memory_that_grows_and_is_written_anew(shared: SharedMemory) -> None:
+def test_reader_follows_grown_and_rewritten_segment(shared: SharedMemory) -> None:
     reader = SharedMemoryReader()
     (small,) = shared.write([np.arange(4.0)])
     assert reader.read(small).tolist() == [0, 1, 2, 3]
@@ -52,7 +52,7 @@ def test_a_reader_follows_memory_that_grows_and_is_written_anew(shared: SharedMe
     assert reader.read(again).tolist() == [8, 8, 8]
 
 
-def test_what_is_read_cannot_be_changed(shared: SharedMemory) -> None:
+def test_arrays_are_read_only(shared: SharedMemory) -> None:
     (posted,) = shared.write([np.arange(4.0)])
     with pytest.raises(ValueError, match="read-only"):
         SharedMemoryReader().read(posted)[0] = 1.0
@@ -76,7 +76,7 @@ def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() ->
     ("strategy", "hosts"),
     [("fedstale", 1), *(pytest.param(name, 2, marks=pytest.mark.full) for name in ("fedavg", "fedstale"))],
 )
-def test_a_model_in_shared_memory_gives_the_results_of_one_in_the_object_store_and_of_one_process(
+def test_shared_memory_and_object_store_equal_serial(
     strategy: str, hosts: int, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     posts: list[int] = []

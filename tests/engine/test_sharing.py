@@ -41,7 +41,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 @given(st.lists(st.integers(0, 300), min_size=1, max_size=40), st.integers(1, 5), st.integers(1, 5))
-def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
+def test_balancing_keeps_order_and_weights_and_never_adds_time(
     examples: list[int], nodes: int, hosts: int
 ) -> None:
     costs, ids = np.array(examples), np.arange(len(examples))
@@ -58,7 +58,7 @@ def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
     assert after.max() <= before.max()
 
 
-def test_a_sum_over_all_memories_stays_with_its_node() -> None:
+def test_task_over_all_memories_is_not_split() -> None:
     ids = np.arange(6)
     task = Task(1, np.zeros(1), ids, {"sum": LinearSum(np.ones(6), over="all memories")}, everyone=ids)
     ((host, _, whole),) = balance_load({0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100))
@@ -70,7 +70,7 @@ def test_a_sum_over_all_memories_stays_with_its_node() -> None:
     [{"model": {"name": "mlp", "hidden": [64]}}, {"strategy": {"name": "mifa"}}, {"uplink": {"codec": "sign"}}],
     ids=["lanes", "memories", "codec"],
 )
-def test_clients_stay_with_their_nodes_where_a_term_is_not_theirs_alone(changes: dict[str, Any]) -> None:
+def test_batched_or_stateful_clients_are_not_moved(changes: dict[str, Any]) -> None:
     assert build(read(WORLD, {})).separable
     assert not build(read(WORLD | changes, {})).separable
 
@@ -97,7 +97,7 @@ def shared(folder: Path, world: dict[str, Any], monkeypatch: pytest.MonkeyPatch,
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("case", CASES)
-def test_a_shared_node_has_the_bits_and_rows_of_one_process(
+def test_work_stealing_equals_serial(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alone = fedsim.run(WORLD | CASES[case], out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
@@ -110,7 +110,7 @@ def test_a_shared_node_has_the_bits_and_rows_of_one_process(
 
 @pytest.mark.faults
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_host_that_dies_with_clients_of_another_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_that_dies_with_stolen_clients_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     alone = fedsim.run(WORLD, out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
     run, _ = shared(tmp_path, WORLD, monkeypatch, kill=True)
     assert "host-lost" in [one["kind"] for one in notices(run)]

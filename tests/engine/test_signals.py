@@ -150,7 +150,7 @@ def test_ctrl_c_ends_a_run_on_ray_and_all_its_processes(seconds: float, start: C
         ),
     ],
 )
-def test_sigterm_and_a_closed_terminal_end_a_run_in_the_same_order_with_143(
+def test_sigterm_and_sighup_save_run_and_exit_with_143(
     engine: str, signum: signal.Signals, start: Callable[..., Command]
 ) -> None:
     command = start(engine)
@@ -159,7 +159,7 @@ def test_sigterm_and_a_closed_terminal_end_a_run_in_the_same_order_with_143(
 
 
 @pytest.mark.slow
-def test_under_nohup_a_closed_terminal_does_not_end_a_run(start: Callable[..., Command]) -> None:
+def test_sighup_is_ignored_under_nohup(start: Callable[..., Command]) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # which the command inherits
     command = start()
     signal.signal(signal.SIGHUP, before)
@@ -172,7 +172,7 @@ def test_under_nohup_a_closed_terminal_does_not_end_a_run(start: Callable[..., C
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", [PROCESSES, pytest.param(RAY, marks=[pytest.mark.ray, pytest.mark.full])])
-def test_a_second_ctrl_c_does_not_wait_for_the_first(engine: str, start: Callable[..., Command]) -> None:
+def test_second_ctrl_c_exits_immediately(engine: str, start: Callable[..., Command]) -> None:
     command = start(engine)
     assert until(lambda: command.rounds() > 3)
     code, _ = command.stop(signal.SIGINT, signal.SIGINT)
@@ -197,7 +197,7 @@ def test_ctrl_c_near_the_end_leaves_a_finished_or_an_interrupted_run(
 
 
 @pytest.mark.slow
-def test_a_folder_in_use_rejects_a_second_run_and_an_interrupt_names_the_resume_command(
+def test_locked_folder_rejects_second_run_and_interrupt_suggests_resume(
     start: Callable[..., Command],
 ) -> None:
     first = start()

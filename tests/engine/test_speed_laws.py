@@ -58,7 +58,7 @@ def params(folder: Path) -> np.ndarray[Any, np.dtype[np.float32]]:
 @pytest.mark.parametrize(
     "model", [pytest.param(name, marks=pytest.mark.full if name.startswith("resnet") else ()) for name in MODELS]
 )
-def test_one_round_in_lanes_equals_one_round_client_by_client(
+def test_batched_round_equals_sequential_round(
     model: str, options: dict[str, float], tmp_path: Path
 ) -> None:
     source = scenario(tmp_path, model)
@@ -73,7 +73,7 @@ def test_one_round_in_lanes_equals_one_round_client_by_client(
     assert not np.array_equal(together, np.zeros_like(together))
 
 
-def test_the_chosen_path_is_in_the_log_and_in_the_summary(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_kernel_is_named_in_log_and_summary(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "fedsim"):
         run = fedsim.run(scenario(tmp_path, "mlp"), out=tmp_path / "run")
     told = run.summary["engine"]["training"]
@@ -82,7 +82,7 @@ def test_the_chosen_path_is_in_the_log_and_in_the_summary(tmp_path: Path, caplog
 
 
 @pytest.mark.slow
-def test_lanes_that_split_a_node_change_no_result_with_the_number_of_hosts(
+def test_batched_results_do_not_depend_on_number_of_hosts(
     two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     work = {"local_steps": 3, "batch_size": 8, "lr": 0.05, "lane": 2}
@@ -96,7 +96,7 @@ def test_lanes_that_split_a_node_change_no_result_with_the_number_of_hosts(
     assert len(found) == 1
 
 
-def test_work_is_dealt_so_that_the_busiest_host_has_little_more_than_its_share() -> None:
+def test_node_assignment_balances_load() -> None:
     stream = np.random.default_rng(0)
     for _ in range(50):
         costs = dict(enumerate(stream.exponential(size=9).tolist()))
@@ -105,7 +105,7 @@ def test_work_is_dealt_so_that_the_busiest_host_has_little_more_than_its_share()
 
 
 @pytest.mark.parametrize(("strategy", "moves"), [("fedavg", True), ("mifa", False)])
-def test_a_round_is_dealt_anew_unless_memories_bind_clients_to_hosts(
+def test_nodes_move_between_hosts_unless_clients_have_state(
     strategy: str, moves: bool, two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[dict[str, list[int]]] = []
@@ -130,7 +130,7 @@ def test_a_round_is_dealt_anew_unless_memories_bind_clients_to_hosts(
 @pytest.mark.ray
 @pytest.mark.parametrize("sharing", [True, False])
 @pytest.mark.full
-def test_what_a_round_puts_into_the_object_store_is_freed(
+def test_ray_object_store_is_freed_after_each_round(
     sharing: bool, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import ray

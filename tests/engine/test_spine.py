@@ -46,7 +46,7 @@ BY_HAND = {
 
 
 @pytest.mark.parametrize("strategy", BY_HAND)
-def test_a_toy_run_from_its_file_ends_where_paper_and_pencil_end(strategy: str, tmp_path: Path) -> None:
+def test_toy_run_matches_hand_calculation(strategy: str, tmp_path: Path) -> None:
     found, expected = [], [float(Fraction(number)) for number in BY_HAND[strategy].split()]
     for rounds in range(1, 6):
         file, out = tmp_path / f"toy-{rounds}.yaml", tmp_path / str(rounds)
@@ -58,7 +58,7 @@ def test_a_toy_run_from_its_file_ends_where_paper_and_pencil_end(strategy: str, 
     assert found == pytest.approx(expected, abs=1e-6)
 
 
-def test_the_shipped_toy_moves_as_its_comment_says(tmp_path: Path) -> None:
+def test_toy_scenario_matches_values_in_its_comment(tmp_path: Path) -> None:
     file = Path("scenarios/toy.yaml")
     row = next(line for line in file.read_text().splitlines() if line.startswith("#   point"))
     for rounds, number in enumerate(row.split()[2:], start=1):
@@ -67,7 +67,7 @@ def test_the_shipped_toy_moves_as_its_comment_says(tmp_path: Path) -> None:
             assert params["point"].item() == pytest.approx(float(Fraction(number)), abs=1e-6)
 
 
-def test_fedavg_of_everybody_with_one_step_is_gradient_descent_in_closed_form(tmp_path: Path) -> None:
+def test_full_participation_with_one_step_equals_gradient_descent(tmp_path: Path) -> None:
     centers, curvature = np.array([[0.0, 1.0], [2.0, -3.0], [6.0, 0.5], [-1.0, 4.0]]), np.array([0.5, 1.0, 1.5, 0.2])
     start, lr, rounds = np.array([4.0, -2.0]), 0.3, 25
     scenario = {

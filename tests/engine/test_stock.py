@@ -30,7 +30,7 @@ KRUM = {"name": "stock", "flower": "Krum", "options": {"num_malicious_nodes": 1}
 @pytest.mark.ray
 @pytest.mark.full
 @pytest.mark.parametrize("strategy", [ADAM, KRUM], ids=["fedadam", "krum"])
-def test_a_stock_strategy_gives_identical_results_on_ray(strategy: Any, cluster: str, tmp_path: Path) -> None:
+def test_ray_hosts_equal_serial(strategy: Any, cluster: str, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": strategy}
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     engine = {"kind": "ray", "nodes": N, "hosts": 2, "address": cluster}
@@ -42,14 +42,14 @@ def test_a_stock_strategy_gives_identical_results_on_ray(strategy: Any, cluster:
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("strategy", [ADAM, {"name": "stock", "flower": "FedProx", "options": {"proximal_mu": 0.1}}])
 @pytest.mark.slow
-def test_its_messages_reach_host_processes_as_messages(strategy: Any, tmp_path: Path) -> None:
+def test_worker_processes_equal_serial(strategy: Any, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": strategy}
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     hosts = fedsim.run(scenario | {"engine": {"kind": "processes", "nodes": N, "hosts": 2}}, out=tmp_path / "hosts")
     assert serial.summary["params_sha256"] == hosts.summary["params_sha256"]
 
 
-def test_stock_fedavg_averages_by_examples_as_our_own_does(tmp_path: Path) -> None:
+def test_flower_fedavg_matches_fedsim_fedavg(tmp_path: Path) -> None:
     stock = fedsim.run(WORLD | {"strategy": {"name": "stock", "flower": "FedAvg"}}, out=tmp_path / "stock")
     own = fedsim.run(WORLD | {"strategy": {"name": "fedavg", "weights": "examples"}}, out=tmp_path / "own")
     assert stock.summary["schedule_hash"] == own.summary["schedule_hash"]
@@ -59,13 +59,13 @@ def test_stock_fedavg_averages_by_examples_as_our_own_does(tmp_path: Path) -> No
             np.testing.assert_allclose(one[name], other[name], rtol=0, atol=1e-6)
 
 
-def test_a_stock_strategy_repeats_itself(tmp_path: Path) -> None:
+def test_flower_sampling_is_reproducible(tmp_path: Path) -> None:
     half = {"name": "stock", "flower": "FedAvg", "options": {"fraction_train": 0.5}}  # draws from the global generator
     shas = {fedsim.run(WORLD | {"strategy": half}, out=tmp_path / k).summary["params_sha256"] for k in "ab"}
     assert len(shas) == 1
 
 
-def test_a_round_with_too_few_clients_for_a_stock_strategy_is_empty(tmp_path: Path) -> None:
+def test_round_with_too_few_clients_is_empty(tmp_path: Path) -> None:
     wants_three = {"name": "stock", "flower": "FedAvg", "options": {"min_available_nodes": 3}}
     cohorts = {"kind": "schedule", "cohorts": [[0, 1], [], [0, 1, 2, 3]]}
     run = fedsim.run(WORLD | {"strategy": wants_three, "participation": cohorts, "rounds": 3}, out=tmp_path / "run")
@@ -80,18 +80,18 @@ def test_a_round_with_too_few_clients_for_a_stock_strategy_is_empty(tmp_path: Pa
         ({"name": "stock", "flower": "FedAdam", "options": {"etta": 1.0}}, r"strategy\.options: .*etta"),
     ],
 )
-def test_what_flower_does_not_have_is_rejected_by_name(strategy: Any, said: str, tmp_path: Path) -> None:
+def test_unknown_strategy_or_option_is_rejected(strategy: Any, said: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=said):
         fedsim.run(WORLD | {"strategy": strategy}, out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
-def test_a_stock_strategy_needs_one_client_per_node(tmp_path: Path) -> None:
+def test_flower_strategy_needs_one_client_per_node(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"nodes: 8\b.*\b4\b"):
         fedsim.run(WORLD | {"strategy": ADAM, "engine": {"kind": "serial", "nodes": 4}}, out=tmp_path / "run")
 
 
-def test_who_fails_is_left_out_as_under_our_own_strategies(tmp_path: Path) -> None:
+def test_failed_clients_are_dropped_as_with_fedsim_rules(tmp_path: Path) -> None:
     def counts(strategy: dict[str, str]) -> list[list[float]]:
         faults = {"rounds": 2, "faults": {"crash": 0.3, "nan": 0.3}, "on_client_error": "drop"}
         rows = fedsim.run(WORLD | faults | {"strategy": strategy}, out=tmp_path / strategy["name"]).rounds
@@ -102,7 +102,7 @@ def test_who_fails_is_left_out_as_under_our_own_strategies(tmp_path: Path) -> No
     assert sum(stock[1]) > 0
 
 
-def test_a_natural_partition_without_clients_gets_one_node_per_client(tmp_path: Path) -> None:
+def test_natural_partition_defaults_to_one_node_per_client(tmp_path: Path) -> None:
     x = np.random.default_rng(0).normal(size=(120, 4)).astype(np.float32)
     np.savez(tmp_path / "data.npz", x=x, y=(x[:, 0] > 0).astype(np.int64), client=np.arange(120) % 6)
     data = {"dataset": "npz", "path": str(tmp_path / "data.npz"), "partition": {"kind": "natural"}}

@@ -52,7 +52,7 @@ def hashes(folder: Path) -> dict[str, Any]:
     return {name: {key: summary.get(key) for key in names} for name, summary in sorted(found.items())}
 
 
-def test_every_member_of_a_comparison_ends_as_alone(tmp_path: Path) -> None:
+def test_batched_runs_equal_separate_runs(tmp_path: Path) -> None:
     told: list[str] = []
     scenario = from_dict(WORLD | {"compare": RULES})
     together = compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, say=told.append)
@@ -65,7 +65,7 @@ def test_every_member_of_a_comparison_ends_as_alone(tmp_path: Path) -> None:
         assert alone.summary["params_sha256"] == entry.outcome.summary["params_sha256"]
 
 
-def test_rates_that_follow_gradients_are_those_of_their_own_run(tmp_path: Path) -> None:
+def test_adaptive_learning_rates_stay_separate_per_run(tmp_path: Path) -> None:
     paced = [{"name": "fedhyper", "form": "cl", "bound": bound} for bound in (1.1, 3.0)]
     scenario = from_dict(WORLD | {"compare": [{"name": "fedavg", "correction": one} for one in paced]})
     for folder, lanes in (("together", True), ("alone", False)):
@@ -75,7 +75,7 @@ def test_rates_that_follow_gradients_are_those_of_their_own_run(tmp_path: Path) 
     assert len({end["params_sha256"] for end in ends.values()}) == 2
 
 
-def test_a_member_that_diverges_stops_or_has_another_rate_touches_no_other(tmp_path: Path) -> None:
+def test_diverged_or_stopped_run_does_not_affect_others(tmp_path: Path) -> None:
     world = WORLD | {
         "strategy": {"name": "fedavg"},
         "client": WORLD["client"] | {"local_steps": 3, "weight_decay": 0.001},
@@ -89,7 +89,7 @@ def test_a_member_that_diverges_stops_or_has_another_rate_touches_no_other(tmp_p
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
 
 
-def test_a_client_that_raises_is_its_own_runs_matter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lanes = Trainer.train_lanes
 
     def spoiled(self: Trainer, params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Iterator[Any]:
@@ -119,7 +119,7 @@ def test_a_client_that_raises_is_its_own_runs_matter(tmp_path: Path, monkeypatch
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
 
 
-def test_an_interrupted_stream_saves_all_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from fedsim.engine.round import rounds
 
     record = rounds.RoundLoop.record
@@ -144,7 +144,7 @@ def test_an_interrupted_stream_saves_all_and_goes_on(tmp_path: Path, monkeypatch
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
 
 
-def test_runs_are_put_together_by_what_they_share() -> None:
+def test_runs_are_grouped_by_compatible_settings() -> None:
     scenarios = [
         from_dict(WORLD | {"seed": seed, "strategy": rule, "client": WORLD["client"] | {"lr": lr}})
         for seed in (2, 1)
@@ -168,7 +168,7 @@ def test_runs_are_put_together_by_what_they_share() -> None:
         ((132,), 2, [33] * 4),
     ],
 )
-def test_every_process_has_its_part_of_the_work(kinds: tuple[int, ...], parallel: int, sizes: list[int]) -> None:
+def test_groups_are_balanced_over_processes(kinds: tuple[int, ...], parallel: int, sizes: list[int]) -> None:
     scenarios = [from_dict(WORLD | {"client": {"local_steps": steps + 1}}) for steps in range(len(kinds))]
     found = group_into_streams(
         [one for one, count in zip(scenarios, kinds, strict=True) for _ in range(count)], parallel
@@ -176,7 +176,7 @@ def test_every_process_has_its_part_of_the_work(kinds: tuple[int, ...], parallel
     assert (found.parallel, [len(group) for group in found.groups]) == (parallel, sizes)
 
 
-def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     living, counts, begin = WeakSet[Trainer](), list[int](), Node.begin_task
 
     def counted(node: Node, task: Any) -> Any:
@@ -198,7 +198,7 @@ def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monk
 
 
 @pytest.mark.parametrize(("steps", "words"), [(2, "4 runs in one batch"), (20_000, "on 2 processes")])
-def test_few_rounds_take_all_cores_where_they_are_heavy(
+def test_only_heavy_studies_use_several_processes(
     steps: int, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def enough(said: str) -> None:
@@ -211,7 +211,7 @@ def test_few_rounds_take_all_cores_where_they_are_heavy(
 
 
 @pytest.mark.full
-def test_a_process_that_dies_takes_no_other_run_of_its_stream_with_it(tmp_path: Path) -> None:
+def test_runs_of_killed_worker_are_completed(tmp_path: Path) -> None:
     killed = False
 
     def kill(point: Any) -> None:

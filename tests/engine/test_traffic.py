@@ -38,13 +38,13 @@ def _measured(run: fedsim.Run) -> tuple[list[float], list[float]]:
 
 
 @pytest.mark.parametrize(("name", "sums"), [("fedavg", 1), ("fedstale", 3)])
-def test_messages_and_bytes_follow_nodes_parameters_and_sums(name: str, sums: int, tmp_path: Path) -> None:
+def test_messages_and_bytes_match_formula(name: str, sums: int, tmp_path: Path) -> None:
     known = {"probabilities": [0.5] * 12} if name == "fedstale" else {}
     run = fedsim.run(WORLD | {"strategy": {"name": name, **known}, "engine": ENGINE}, out=tmp_path / "run")
     assert _measured(run) == _expected(sums)
 
 
-def test_more_clients_a_node_cost_eight_bytes_each(tmp_path: Path) -> None:
+def test_each_participant_adds_eight_bytes(tmp_path: Path) -> None:
     crowd = {"kind": "schedule", "cohorts": [list(range(12))]}
     run = fedsim.run(WORLD | {"participation": crowd, "rounds": 1, "engine": ENGINE}, out=tmp_path / "run")
     assert _measured(run) == ([6.0], [3 * (4 * D + 8 * D) + 8.0 * 12])

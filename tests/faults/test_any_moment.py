@@ -70,7 +70,7 @@ class Moment:
         pytest.param(lambda plays: run_together(plays, lambda *_: None), batched_runs.__file__, 2, id="together"),
     ],
 )
-def test_a_signal_between_a_run_and_its_driver_costs_no_round(
+def test_signal_at_any_point_of_run_loop_saves_checkpoint(
     drive: Callable[[Plays], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ready, scenario = RunSession._check_folder, from_dict(SCENARIO)
@@ -106,7 +106,7 @@ def test_a_signal_between_a_run_and_its_driver_costs_no_round(
     ("engine", "owner", "name"),
     [("serial", session, "peak_rss_bytes"), ("processes", ProcessHosts, "close"), ("serial", session, "write_summary")],
 )
-def test_a_signal_behind_the_last_round_lets_the_run_complete(
+def test_signal_after_last_round_lets_run_complete(
     engine: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     straight, real = execute(from_dict(SCENARIO), out=tmp_path / "straight"), getattr(owner, name)
@@ -124,7 +124,7 @@ def test_a_signal_behind_the_last_round_lets_the_run_complete(
     assert isinstance(raised.value, Stopped)
 
 
-def test_a_signal_before_a_loop_stands_anywhere_is_reported_as_one(
+def test_signal_before_first_round_marks_run_interrupted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ServerLoop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
@@ -164,7 +164,7 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
     ],
 )
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_signal_before_a_new_host_has_its_memories_saves_nothing_of_it(
+def test_signal_during_host_replacement_saves_no_empty_state(
     strategy: str, phase: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = SCENARIO | {"strategy": strategy, "checkpoint": {"every": 2}, "engine": {"kind": "serial", "nodes": 2}}
@@ -185,7 +185,7 @@ def test_a_signal_before_a_new_host_has_its_memories_saves_nothing_of_it(
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_signal_in_the_middle_of_an_answer_costs_no_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_while_reading_reply_saves_last_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rounds, scenario = list[int](), from_dict(SCENARIO, ["engine.kind=processes"])
     # a message is read in two parts, its length first
     monkeypatch.setattr(Connection, "_recv", signalling(vars(Connection)["_recv"], lambda: 3 in rounds))
@@ -194,7 +194,7 @@ def test_a_signal_in_the_middle_of_an_answer_costs_no_round(tmp_path: Path, monk
     assert [place.name for place in list_checkpoints(tmp_path / "cut" / FOLDER)] == ["round-00000002"]
 
 
-def test_a_signal_inside_a_finaliser_stops_the_run_all_the_same(tmp_path: Path) -> None:
+def test_signal_inside_finalizer_stops_run(tmp_path: Path) -> None:
     def at(*reached: Any) -> None:
         if reached == ("send", 2):
             weakref.finalize(set(), signal.raise_signal, signal.SIGINT)  # Python drops what is raised in there
@@ -205,7 +205,7 @@ def test_a_signal_inside_a_finaliser_stops_the_run_all_the_same(tmp_path: Path) 
     assert sys.unraisablehook is hook
 
 
-def test_another_thread_neither_holds_a_signal_back_nor_gets_it() -> None:
+def test_other_thread_neither_defers_nor_receives_signal() -> None:
     inside, signals = Barrier(2), get_stop_signals()
 
     def work() -> None:

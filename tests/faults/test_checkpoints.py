@@ -104,7 +104,7 @@ def dead(tmp_path_factory: pytest.TempPathFactory) -> Path:
     "damage",
     [pytest.param(name, marks=pytest.mark.full if re.search(r"at 0\.\d*[1-9]", name) else ()) for name in DAMAGES],
 )
-def test_a_damaged_checkpoint_is_passed_over_for_the_one_before(damage: str, dead: Path, tmp_path: Path) -> None:
+def test_damaged_checkpoint_falls_back_to_previous(damage: str, dead: Path, tmp_path: Path) -> None:
     folder = copied(dead, tmp_path)
     name, do, text = DAMAGES[damage]
     do(folder / "checkpoints" / "round-00000006" / name)
@@ -116,13 +116,13 @@ def test_a_damaged_checkpoint_is_passed_over_for_the_one_before(damage: str, dea
     assert text in told[0]["text"]
 
 
-def test_a_missing_checkpoint_is_no_obstacle(dead: Path, tmp_path: Path) -> None:
+def test_missing_checkpoint_falls_back_to_previous(dead: Path, tmp_path: Path) -> None:
     folder = copied(dead, tmp_path)
     shutil.rmtree(folder / "checkpoints" / "round-00000006")
     assert_as_undisturbed(resume(folder), undisturbed("fedstale"))
 
 
-def test_without_a_good_checkpoint_nothing_is_done(
+def test_resume_without_valid_checkpoint_changes_no_file(
     dead: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(dead, tmp_path)
@@ -135,7 +135,7 @@ def test_without_a_good_checkpoint_nothing_is_done(
     assert {path for path in before if after.get(path) != before[path]} == set()
 
 
-def test_a_run_whose_checkpoints_are_all_gone_does_not_silently_start_anew(
+def test_resume_with_deleted_checkpoints_exits_with_code_7(
     dead: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(dead, tmp_path)
@@ -154,7 +154,7 @@ def test_a_run_whose_checkpoints_are_all_gone_does_not_silently_start_anew(
         *(pytest.param(kind, "fedstale", marks=pytest.mark.full) for kind in ("local://{}/kept", "file://{}/kept")),
     ],
 )
-def test_checkpoints_may_be_kept_anywhere(kind: str, strategy: str, tmp_path: Path) -> None:
+def test_checkpoints_work_at_urls_and_other_folders(kind: str, strategy: str, tmp_path: Path) -> None:
     place = kind.format(tmp_path)
     folder = cut_short(tmp_path / "run", strategy, checkpoint={"every": 3, "keep": 2, "path": place})
     assert not (folder / "checkpoints").exists()
@@ -175,7 +175,7 @@ def test_checkpoints_may_be_kept_anywhere(kind: str, strategy: str, tmp_path: Pa
     assert verify(folder, 12).differences == ()
 
 
-def test_what_an_interrupted_write_left_at_a_url_is_none_of_those_to_keep(tmp_path: Path) -> None:
+def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path) -> None:
     place = CheckpointURL(f"memory://{tmp_path}/kept")
 
     def save(round: int, at: Callable[[str], None] = lambda step: None) -> None:
@@ -195,7 +195,7 @@ def test_what_an_interrupted_write_left_at_a_url_is_none_of_those_to_keep(tmp_pa
     assert place.list_names() == ["round-00000006", "round-00000009"]
 
 
-def test_a_damaged_checkpoint_at_a_url_is_passed_over(tmp_path: Path) -> None:
+def test_damaged_remote_checkpoint_falls_back_to_previous(tmp_path: Path) -> None:
     place = f"local://{tmp_path}/kept"
     folder = cut_short(tmp_path / "run", checkpoint={"every": 3, "path": place})
     (file,) = (tmp_path / "kept").glob("*/round-00000006/node-1.rows.npy")
@@ -203,13 +203,13 @@ def test_a_damaged_checkpoint_at_a_url_is_passed_over(tmp_path: Path) -> None:
     assert_as_undisturbed(resume(folder), undisturbed("fedstale"))
 
 
-def test_a_url_of_an_unknown_kind_is_rejected_before_anything_starts(tmp_path: Path) -> None:
+def test_unknown_url_scheme_is_rejected_before_start(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: ghost:// "):
         fedsim.run(scene("fedavg", checkpoint={"every": 3, "path": "ghost://a"}), out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
-def test_an_edited_scenario_is_rejected_with_what_differs(dead: Path, tmp_path: Path) -> None:
+def test_resume_rejects_edited_scenario_and_lists_changes(dead: Path, tmp_path: Path) -> None:
     folder = copied(dead, tmp_path)
     file = folder / "scenario.yaml"
     file.write_text(file.read_text().replace("beta: 0.5", "beta: 0.25").replace("seed: 4", "seed: 5"))
@@ -221,14 +221,14 @@ def test_an_edited_scenario_is_rejected_with_what_differs(dead: Path, tmp_path: 
     assert refused.value.exit_code == 2
 
 
-def test_rounds_may_be_added_and_never_taken_away(tmp_path: Path) -> None:
+def test_resume_can_add_but_not_remove_rounds(tmp_path: Path) -> None:
     short = fedsim.run(scene("fedstale", rounds=7), out=tmp_path / "run")
     with pytest.raises(ScenarioError, match=r"^--rounds \d+: "):
         resume(short.folder, rounds=6)
     assert_as_undisturbed(resume(short.folder, rounds=12), undisturbed("fedstale"))
 
 
-def test_other_software_is_told_of_and_rejected_when_asked(dead: Path, tmp_path: Path) -> None:
+def test_changed_software_warns_or_fails_with_strict(dead: Path, tmp_path: Path) -> None:
     folder = copied(dead, tmp_path)
     for manifest in folder.glob("checkpoints/*/manifest.json"):
         content = json.loads(manifest.read_text())
@@ -242,7 +242,7 @@ def test_other_software_is_told_of_and_rejected_when_asked(dead: Path, tmp_path:
 
 
 @pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
-def test_resuming_a_finished_run_changes_nothing_and_says_so(
+def test_resuming_finished_run_changes_no_file(
     strategy: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(undisturbed(strategy).folder, tmp_path)
@@ -254,7 +254,7 @@ def test_resuming_a_finished_run_changes_nothing_and_says_so(
 
 @pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
 @pytest.mark.parametrize("rounds", [None, 12])
-def test_a_run_is_verified_without_touching_it(
+def test_verify_changes_no_file(
     strategy: str, rounds: int | None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(undisturbed(strategy).folder, tmp_path)
@@ -264,7 +264,7 @@ def test_a_run_is_verified_without_touching_it(
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 
-def test_a_verification_names_what_differs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_names_differences(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = copied(undisturbed("fedstale").folder, tmp_path)
     rows = (folder / "rounds.csv").read_text().splitlines(keepends=True)
     place = rows[0].split(",").index("train_loss")

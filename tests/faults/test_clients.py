@@ -106,7 +106,7 @@ def misbehave(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[LaneResult
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedstale", "gossip"])
 @pytest.mark.parametrize("deed", EVERY)
-def test_a_dropped_client_leaves_the_results_of_a_run_in_which_it_was_absent(
+def test_dropped_client_equals_absent_client(
     deed: str, strategy: str, misbehave: Callable[[Any], None], tmp_path: Path
 ) -> None:
     do, kind, _, text = MISDEEDS[deed]
@@ -128,7 +128,7 @@ def test_a_dropped_client_leaves_the_results_of_a_run_in_which_it_was_absent(
 
 
 @pytest.mark.parametrize("deed", EVERY)
-def test_by_default_a_failed_client_stops_the_run_with_its_name(
+def test_failed_client_stops_run_by_default(
     deed: str, misbehave: Callable[[Any], None], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     do, _, error, text = MISDEEDS[deed]
@@ -144,7 +144,7 @@ def test_by_default_a_failed_client_stops_the_run_with_its_name(
         assert f"{__file__}:" in str(stopped.value)
 
 
-def test_a_delta_of_another_shape_is_nobodys_memory(misbehave: Callable[[Any], None], tmp_path: Path) -> None:
+def test_update_of_wrong_shape_is_dropped(misbehave: Callable[[Any], None], tmp_path: Path) -> None:
     misbehave(returns_another_shape)
     run = fedsim.run(world("fedstale", COHORTS) | {"on_client_error": "drop"}, out=tmp_path / "run")
     with opened(run) as store:
@@ -154,7 +154,7 @@ def test_a_delta_of_another_shape_is_nobodys_memory(misbehave: Callable[[Any], N
     assert "shape (1300,), expected (650,)" in told[0]["text"]
 
 
-def test_a_thousand_rounds_with_crashes_losses_and_nans_add_up(tmp_path: Path) -> None:
+def test_fault_counts_match_injected_faults(tmp_path: Path) -> None:
     faults = {"crash": 0.05, "message_loss": 0.05, "nan": 0.05}
     scenario = scene(
         "fedstale", rounds=1000, faults=faults, on_client_error="drop", checkpoint=None, evaluate={"every": 1000}
@@ -180,7 +180,7 @@ def test_a_thousand_rounds_with_crashes_losses_and_nans_add_up(tmp_path: Path) -
         assert sum(notice["client"] is not None for notice in store.notices(run.id)) == failed
 
 
-def test_a_diverging_model_ends_the_run_with_6_and_every_row_before_it(
+def test_diverged_run_exits_with_code_6_and_keeps_rows(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "s.yaml").write_text(BOOM)
@@ -192,7 +192,7 @@ def test_a_diverging_model_ends_the_run_with_6_and_every_row_before_it(
     assert len((folder / "rounds.csv").read_text().splitlines()) == 1 + 2
 
 
-def test_a_diverging_model_may_be_watched_to_the_end(tmp_path: Path) -> None:
+def test_diverged_run_can_continue(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(BOOM)
     run = fedsim.run(tmp_path / "s.yaml", out=tmp_path / "run", on_divergence="continue", on_client_error="drop")
     assert (run.status, run.summary["rounds"]) == ("completed", 12)

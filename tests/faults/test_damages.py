@@ -47,11 +47,11 @@ def meddling(folder: Path, damage: Damage) -> Callable[[str, int], None]:
     return at
 
 
-def test_a_whole_folder_is_verified(folder: Path) -> None:
+def test_intact_folder_passes_verify(folder: Path) -> None:
     assert main(["verify", str(folder)]) == 0
 
 
-def test_no_random_damage_is_silent(whole: Path, tmp_path: Path) -> None:
+def test_random_damage_is_always_detected(whole: Path, tmp_path: Path) -> None:
     source = random.Random(11)
     silent = []
     for number in range(60):
@@ -60,7 +60,7 @@ def test_no_random_damage_is_silent(whole: Path, tmp_path: Path) -> None:
     assert silent == []
 
 
-def test_a_lock_that_a_killed_process_left_hides_no_damage(folder: Path) -> None:
+def test_stale_lock_does_not_hide_damage(folder: Path) -> None:
     (folder / ".lock").touch()
     assert main(["verify", str(folder)]) == 0
     summary = folder / "summary.json"
@@ -68,7 +68,7 @@ def test_a_lock_that_a_killed_process_left_hides_no_damage(folder: Path) -> None
     assert main(["verify", str(folder)]) == 1
 
 
-def test_files_are_not_called_equal_where_a_run_has_left_no_sums_of_them(
+def test_verify_does_not_claim_equal_files_without_checksums(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "summary.json").unlink()
@@ -78,7 +78,7 @@ def test_files_are_not_called_equal_where_a_run_has_left_no_sums_of_them(
 
 
 @pytest.mark.parametrize("name", [".run.json", "scenario.yaml", "rounds.csv", "params.npz", "summary.json"])
-def test_a_verification_names_the_file_that_is_gone(
+def test_verify_names_missing_file(
     folder: Path, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / name).unlink()
@@ -87,7 +87,7 @@ def test_a_verification_names_the_file_that_is_gone(
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"\xff\xfe", b"[]", b'{"rounds": "x"}', b"[" * 100_000])
-def test_a_resume_rejects_a_damaged_summary_in_plain_words(
+def test_resume_rejects_damaged_summary(
     folder: Path, content: bytes, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "summary.json").write_bytes(content)
@@ -95,7 +95,7 @@ def test_a_resume_rejects_a_damaged_summary_in_plain_words(
     assert "damaged" in capsys.readouterr().err
 
 
-def test_rows_that_are_gone_are_missed_and_nothing_good_is_overwritten(folder: Path) -> None:
+def test_resume_without_rounds_csv_changes_no_file(folder: Path) -> None:
     (folder / "rounds.csv").unlink()
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert main(["resume", str(folder), "--rounds", "8"]) == 7
@@ -103,7 +103,7 @@ def test_rows_that_are_gone_are_missed_and_nothing_good_is_overwritten(folder: P
 
 
 @pytest.mark.parametrize("round", [1, 4])
-def test_a_cell_that_is_no_number_is_named_and_its_round_trained_again(folder: Path, round: int) -> None:
+def test_corrupt_cell_is_detected_and_round_is_retrained(folder: Path, round: int) -> None:
     rows = folder / "rounds.csv"
     before = rows.read_text().splitlines(keepends=True)
     rows.write_text("".join([*before[:round], before[round].replace(".", "\x19", 1), *before[round + 1 :]]))
@@ -114,19 +114,19 @@ def test_a_cell_that_is_no_number_is_named_and_its_round_trained_again(folder: P
 
 
 @pytest.mark.parametrize("word", ["Infinity", "1e400", "[" * 100_000, '"x"'])
-def test_a_forged_manifest_is_passed_over(folder: Path, word: str) -> None:
+def test_invalid_manifest_falls_back_to_previous_checkpoint(folder: Path, word: str) -> None:
     manifest = folder / "checkpoints" / "round-00000004" / "manifest.json"
     manifest.write_text(manifest.read_text().replace('"round": 4', f'"round": {word}'))
     assert main(["resume", str(folder), "--rounds", "6", "--quiet"]) == 0
 
 
 @pytest.mark.parametrize("path", ["a\0b", "x" * 300])
-def test_a_checkpoint_path_that_cannot_be_is_rejected(tmp_path: Path, path: str) -> None:
+def test_invalid_checkpoint_path_is_rejected(tmp_path: Path, path: str) -> None:
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: "):
         execute(read({**SCENARIO, "checkpoint": {"every": 2, "path": path}}, {}), out=tmp_path / "run")
 
 
-def test_a_store_that_was_removed_is_filled_again_by_a_resume(whole: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_resume_refills_deleted_database(whole: Path, caplog: pytest.LogCaptureFixture) -> None:
     with Store(whole.parent / "fedsim.db", create=False) as store:
         rows = [row for row in store.values() if row[1] > 0]
     for path in whole.parent.glob("fedsim.db*"):
@@ -140,7 +140,7 @@ def test_a_store_that_was_removed_is_filled_again_by_a_resume(whole: Path, caplo
 
 
 @pytest.mark.parametrize("names", ["fedsim.db*", "fedsim.db", "fedsim.db-wal"])
-def test_a_store_that_is_removed_meanwhile_holds_every_round_at_the_end(tmp_path: Path, names: str) -> None:
+def test_database_deleted_during_run_is_refilled(tmp_path: Path, names: str) -> None:
     folder = tmp_path / "run"
 
     def damage(_: Path) -> None:
@@ -153,7 +153,7 @@ def test_a_store_that_is_removed_meanwhile_holds_every_round_at_the_end(tmp_path
         assert [(row.status, row.round) for row in store.runs()] == [("completed", 4)]
 
 
-def test_rows_that_are_removed_meanwhile_are_written_again(tmp_path: Path, whole: Path) -> None:
+def test_rounds_csv_deleted_during_run_is_rewritten(tmp_path: Path, whole: Path) -> None:
     folder = tmp_path / "run"
     run = execute(read(SCENARIO, {}), out=folder, at=meddling(folder, lambda _: (folder / "rounds.csv").unlink()))
     assert [line.split(",")[0] for line in (folder / "rounds.csv").read_text().splitlines()[1:]] == list("1234")
@@ -164,7 +164,7 @@ def test_rows_that_are_removed_meanwhile_are_written_again(tmp_path: Path, whole
 @pytest.mark.parametrize(
     ("damage", "error"), [(lambda f: (f / ".lock").unlink(), LockedError), (shutil.rmtree, DiskError)]
 )
-def test_a_lock_or_a_folder_that_is_removed_meanwhile_ends_the_run(
+def test_deleting_lock_or_folder_stops_run(
     tmp_path: Path, damage: Damage, error: type[Exception]
 ) -> None:
     folder = tmp_path / "run"
@@ -172,7 +172,7 @@ def test_a_lock_or_a_folder_that_is_removed_meanwhile_ends_the_run(
         execute(read({**SCENARIO, "checkpoint": None}, {}), out=folder, at=meddling(folder, damage))
 
 
-def test_a_resume_says_that_rows_were_altered(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_resume_warns_about_altered_rounds_csv(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = folder / "rounds.csv"
     lines = rows.read_text().splitlines(keepends=True)
     lines[1] = lines[1].replace(".", ".5", 1)

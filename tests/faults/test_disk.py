@@ -35,7 +35,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 @needs_root
 @pytest.mark.parametrize("point", ["record", "checkpoint.open", "checkpoint.nodes", "checkpoint.manifest"])
-def test_a_disk_that_fills_up_ends_the_run_with_8_and_a_resume_ends_it_as_if_it_had_not(point: str, disk: Path) -> None:
+def test_full_disk_exits_with_code_8_and_run_resumes(point: str, disk: Path) -> None:
     filler = disk / "filler"
 
     def fill(here: str, round: int) -> None:
@@ -55,7 +55,7 @@ def test_a_disk_that_fills_up_ends_the_run_with_8_and_a_resume_ends_it_as_if_it_
 
 
 @needs_root
-def test_a_folder_that_cannot_be_written_is_rejected_before_anything_starts(
+def test_read_only_folder_is_rejected_before_start(
     disk: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = disk.parent / "s.yaml"
@@ -77,7 +77,7 @@ sys.exit(main(["run", sys.argv[2], "--out", sys.argv[3], "--quiet"]))
 """
 
 
-def test_a_file_that_may_not_grow_is_a_full_disk(tmp_path: Path) -> None:
+def test_file_size_limit_is_reported_like_full_disk(tmp_path: Path) -> None:
     file, folder = tmp_path / "s.yaml", tmp_path / "run"
     file.write_text(json.dumps(scene("fedstale")))
     command = [sys.executable, "-c", LIMITED, "3000", str(file), str(folder)]

@@ -54,7 +54,7 @@ def killed() -> Iterator[Killed]:
         *(("gossip", point) for point in ("collect", "record", "checkpoint.nodes", "checkpoint.rename")),
     ],
 )
-def test_a_run_killed_at_a_boundary_and_again_while_it_recovers_ends_with_identical_results_and_rows(
+def test_run_killed_twice_resumes_with_identical_results(
     strategy: str, point: str, killed: Killed, tmp_path: Path
 ) -> None:
     kills = [(point, 6), (point, 6 if point in PHASES else 9)]
@@ -62,12 +62,12 @@ def test_a_run_killed_at_a_boundary_and_again_while_it_recovers_ends_with_identi
     assert_as_undisturbed(run, undisturbed(strategy))
 
 
-def test_a_run_killed_before_its_first_checkpoint_starts_anew(killed: Killed, tmp_path: Path) -> None:
+def test_run_killed_before_first_checkpoint_restarts(killed: Killed, tmp_path: Path) -> None:
     run = killed(scene("fedstale"), tmp_path / "run", [(point, 1 + place % 3) for place, point in enumerate(PHASES)])
     assert_as_undisturbed(run, undisturbed("fedstale"))
 
 
-def test_twelve_kills_in_a_row_one_a_round_lose_nothing(killed: Killed, tmp_path: Path) -> None:
+def test_run_killed_in_every_round_gives_identical_results(killed: Killed, tmp_path: Path) -> None:
     scenario = scene("fedstale", checkpoint={"every": 1, "keep": 1})
     kills = [((*PHASES, *WRITING)[round % 11], round) for round in range(1, 13)]
     run = killed(scenario, tmp_path / "run", kills)

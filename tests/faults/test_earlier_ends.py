@@ -65,7 +65,7 @@ def raising(error: BaseException, round: int) -> Callable[[str, int], None]:
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), ValueError("broken"), Killed()])
 @pytest.mark.parametrize("round", [1, 3, 7])
-def test_a_finished_run_stands_after_a_resume_that_came_less_far(
+def test_failed_resume_restores_previous_result(
     folder: Path, error: BaseException, round: int
 ) -> None:
     before = files(folder), stored(folder)
@@ -77,12 +77,12 @@ def test_a_finished_run_stands_after_a_resume_that_came_less_far(
     assert main(["verify", str(folder)]) == 0
 
 
-def test_who_interrupts_is_told_how_to_go_on_to_the_same_round(folder: Path) -> None:
+def test_interrupt_message_repeats_requested_rounds(folder: Path) -> None:
     with pytest.raises(Stopped, match=r"completed after 6 rounds.* --rounds 12 "):
         resume(folder, rounds=12, at=raising(KeyboardInterrupt(), 2))
 
 
-def test_a_longer_run_ends_alike_after_it_was_interrupted_before_its_earlier_end(folder: Path, tmp_path: Path) -> None:
+def test_interrupted_extension_can_be_completed(folder: Path, tmp_path: Path) -> None:
     straight = fedsim.run(SCENARIO, rounds=12, out=tmp_path / "straight" / "run")
     with pytest.raises(Stopped):
         resume(folder, rounds=12, at=raising(KeyboardInterrupt(), 3))
@@ -91,7 +91,7 @@ def test_a_longer_run_ends_alike_after_it_was_interrupted_before_its_earlier_end
     assert not (folder / ".earlier").exists()
 
 
-def test_what_a_killed_resume_left_is_put_back_by_the_next_that_comes_less_far(folder: Path, tmp_path: Path) -> None:
+def test_backup_of_killed_resume_is_restored_by_next_resume(folder: Path, tmp_path: Path) -> None:
     before, copy = files(folder), tmp_path / "killed" / "run"
 
     def at(phase: str, round: int) -> None:
@@ -107,6 +107,6 @@ def test_what_a_killed_resume_left_is_put_back_by_the_next_that_comes_less_far(f
     assert files(copy) == before
 
 
-def test_a_resume_that_begins_at_round_one_says_so(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_resume_without_checkpoint_warns_about_restart(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["resume", str(folder), "--rounds", "7"]) == 0
     assert "begins again at round 1" in capsys.readouterr().out

@@ -109,7 +109,7 @@ def assert_closed_to_others(command: Command) -> None:
     "victim",
     [victim if victim in ("driver", "raylet") else pytest.param(victim, marks=pytest.mark.full) for victim in CODES],
 )
-def test_a_run_of_which_a_part_is_killed_ends_as_documented_leaves_nothing_and_can_be_resumed(
+def test_killed_ray_process_leaves_nothing_behind_and_run_resumes(
     victim: str, start: Callable[..., Command], tmp_path: Path
 ) -> None:
     command = start(tmp_path / "a", scene("fedstale", rounds=ENDLESS, engine={"kind": "ray", "hosts": 1}))
@@ -130,7 +130,7 @@ def test_a_run_of_which_a_part_is_killed_ends_as_documented_leaves_nothing_and_c
 
 
 @pytest.mark.full
-def test_behind_flowers_engine_a_session_is_as_closed_as_our_own(start: Callable[..., Command], tmp_path: Path) -> None:
+def test_ray_session_of_flower_engine_needs_token(start: Callable[..., Command], tmp_path: Path) -> None:
     command = start(tmp_path / "a", scene("fedavg", rounds=ENDLESS, engine={"kind": "flower"}))
     assert until(lambda: command.rounds() > 1)
     assert_closed_to_others(command)
@@ -139,7 +139,7 @@ def test_behind_flowers_engine_a_session_is_as_closed_as_our_own(start: Callable
 
 
 @pytest.mark.full
-def test_two_runs_at_once_do_not_disturb_each_other_and_leave_nothing(
+def test_concurrent_ray_runs_are_independent_and_clean_up(
     start: Callable[..., Command], tmp_path: Path
 ) -> None:
     scenes = {strategy: scene(strategy, engine={"kind": "ray", "hosts": 1}) for strategy in ("fedstale", "fedavg")}

@@ -101,7 +101,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
 
 @pytest.mark.full
 @pytest.mark.parametrize("strategy", ["fedavg", "fedstale"])
-def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_result(
+def test_host_that_dies_before_reply_is_read_is_replaced(
     strategy: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # its sums are large, and stay with the host until they are read
@@ -142,7 +142,7 @@ def poisoned(deed: str) -> type[ray_grid._HostActor]:
 @pytest.mark.parametrize(
     ("strategy", "deed", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
 )
-def test_a_client_that_brings_its_host_down_is_found_and_left_out(
+def test_client_that_kills_or_blocks_its_host_is_dropped(
     strategy: str, deed: str, kind: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cohorts = [COHORTS[round % 5] for round in range(8)]
@@ -162,7 +162,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
 
 
 @pytest.mark.full
-def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
+def test_client_that_kills_its_host_exits_with_code_3_by_default(
     ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(RayGrid, "actor_type", poisoned("kills"))
@@ -175,7 +175,7 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
 
 
 @pytest.mark.full
-def test_hosts_that_find_no_place_end_the_run_with_4_and_the_numbers(ray: RaySession, tmp_path: Path) -> None:
+def test_too_many_hosts_exit_with_code_4(ray: RaySession, tmp_path: Path) -> None:
     engine = {"kind": "ray", "hosts": 4, "nodes": 4, "capacity_timeout_s": 12}
     told: list[str] = []
     scenario = read(scene("fedavg", engine=engine), {})
@@ -191,7 +191,7 @@ def test_hosts_that_find_no_place_end_the_run_with_4_and_the_numbers(ray: RaySes
 
 
 @pytest.mark.full
-def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
+def test_out_of_memory_kill_is_reported_with_remedies(
     ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))

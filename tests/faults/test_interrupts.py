@@ -40,7 +40,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     ("strategy", "phase", "round"), [*((one, "step", 3) for one in STRATEGIES), ("rule", "record", 4)]
 )
-def test_an_interrupted_run_ends_as_one_that_was_not(strategy: str, phase: str, round: int, tmp_path: Path) -> None:
+def test_resume_after_interrupt_gives_identical_results(strategy: str, phase: str, round: int, tmp_path: Path) -> None:
     probe = {"probe": {"every": 2, "draws": 2}} if strategy == "rule" else {}
     scenario = read(SCENARIO | probe | {"strategy": STRATEGIES[strategy]}, {})
 
@@ -55,7 +55,7 @@ def test_an_interrupted_run_ends_as_one_that_was_not(strategy: str, phase: str, 
         assert resumed.summary[key] == straight.summary[key], key
 
 
-def test_a_checkpoint_that_lacks_a_strategys_own_state_is_passed_over(
+def test_checkpoint_without_flower_strategy_state_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = read(SCENARIO | {"strategy": STRATEGIES["stock"]}, {})
@@ -73,7 +73,7 @@ def test_a_checkpoint_that_lacks_a_strategys_own_state_is_passed_over(
     assert resumed.summary["params_sha256"] == straight.summary["params_sha256"]
 
 
-def test_a_host_that_is_lost_after_the_last_round_costs_no_model(
+def test_host_lost_after_last_round_still_gives_final_models(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario, each, asked = read(SCENARIO | {"strategy": STRATEGIES["gossip"]}, {}), SerialGrid.call_nodes, []
@@ -90,7 +90,7 @@ def test_a_host_that_is_lost_after_the_last_round_costs_no_model(
     assert run.summary["params_sha256"] == straight.summary["params_sha256"]
 
 
-def test_an_evaluation_that_was_waited_for_in_vain_is_not_lost() -> None:
+def test_evaluation_is_reported_after_interrupted_wait() -> None:
     under_way, told = Mock(), Mock()
     under_way.result.side_effect = [Stopped(signal.SIGINT), ({"test_loss": 1.0}, 0.1)]
     loop = Mock(_evaluations=[(4, under_way)], report_evaluation=told, signals=StopSignals())

@@ -102,7 +102,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     assert all(gone(process) for process in killer.places.values())
 
 
-def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_alike(
+def test_hosts_start_and_are_replaced_without_fork(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\ndel os.fork\n")
@@ -123,7 +123,7 @@ def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_ali
 
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_result(
+def test_host_that_dies_before_reply_is_read_is_replaced(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # its sums are large, and stay with the host until they are read
@@ -161,7 +161,7 @@ def poisoned(deed: str) -> type[Worker]:
     ("strategy", "deed", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
 )
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_client_that_brings_its_host_down_is_found_and_left_out(
+def test_client_that_kills_or_blocks_its_host_is_dropped(
     strategy: str, deed: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cohorts = [COHORTS[round % 5] for round in range(8)]
@@ -180,7 +180,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
+def test_client_that_kills_its_host_exits_with_code_3_by_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ProcessGrid, "worker_type", poisoned("kills"))
@@ -194,7 +194,7 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
+def test_out_of_memory_kill_is_reported_with_remedies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))
@@ -208,7 +208,7 @@ def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_host_for_which_there_is_no_memory_ends_the_run_with_4(
+def test_host_that_cannot_start_for_lack_of_memory_exits_with_code_4(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))
@@ -229,7 +229,7 @@ def test_a_host_for_which_there_is_no_memory_ends_the_run_with_4(
     [signal.SIGKILL, *(pytest.param(signum, marks=pytest.mark.full) for signum in (signal.SIGTERM, signal.SIGINT))],
 )
 @pytest.mark.usefixtures("quick_hosts")
-def test_whatever_ends_the_driver_no_process_stays_and_a_resume_ends_the_run(
+def test_killed_driver_leaves_no_process_and_run_resumes(
     signum: signal.Signals, tmp_path: Path
 ) -> None:
     scenario = scene("fedstale", rounds=ENDLESS)

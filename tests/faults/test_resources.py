@@ -41,7 +41,7 @@ def slope(values: list[int]) -> float:
 
 
 @pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
-def test_five_hundred_rounds_need_no_more_memory_than_two_hundred(
+def test_memory_does_not_grow_with_rounds(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     places: dict[int, int] = {}

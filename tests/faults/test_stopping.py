@@ -35,7 +35,7 @@ CONDITIONS: dict[str, tuple[dict[str, Any], str]] = {
         *(pytest.param("gossip", one, marks=pytest.mark.full) for one in CONDITIONS if one != "patience"),
     ],
 )
-def test_a_condition_ends_a_run_alike_without_and_with_a_kill_before(
+def test_stop_condition_triggers_in_same_round_after_resume(
     condition: str, strategy: str, tmp_path: Path
 ) -> None:
     stop, text = CONDITIONS[condition]
@@ -63,7 +63,7 @@ def test_a_condition_ends_a_run_alike_without_and_with_a_kill_before(
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 
-def test_what_only_a_shorter_run_has_evaluated_ends_no_longer_one(tmp_path: Path) -> None:
+def test_final_evaluation_of_shorter_run_does_not_count_toward_patience(tmp_path: Path) -> None:
     changes = {"checkpoint": {"every": 3}, "stop": {"metric": "test_loss", "patience": 2}, "client": {"lr": 0}}
     short = fedsim.run(scene("fedavg", rounds=3, **changes), out=tmp_path / "short" / "run")
     straight = fedsim.run(scene("fedavg", rounds=9, **changes), out=tmp_path / "straight" / "run")
@@ -78,7 +78,7 @@ def test_what_only_a_shorter_run_has_evaluated_ends_no_longer_one(tmp_path: Path
     assert_as_undisturbed(resume(short.folder), straight)
 
 
-def test_the_virtual_clock_ends_a_run(tmp_path: Path) -> None:
+def test_simulated_time_limit_stops_run(tmp_path: Path) -> None:
     scenario = scene("fedavg", devices={}, stop={"max_virtual_s": 0.5}, rounds=1000, checkpoint=None)
     run = fedsim.run(scenario, out=tmp_path / "run")
     clock = run.rounds.query("metric == 'virtual_s'").set_index("round")["value"]
@@ -86,7 +86,7 @@ def test_the_virtual_clock_ends_a_run(tmp_path: Path) -> None:
     assert clock.iloc[-1] >= 0.5 > clock.iloc[-2]
 
 
-def test_a_run_whose_last_round_meets_the_condition_is_completed(tmp_path: Path) -> None:
+def test_condition_met_in_last_round_counts_as_completed(tmp_path: Path) -> None:
     first = fedsim.run(scene("fedavg", stop={"max_bytes": 150_000}, rounds=100), out=tmp_path / "a")
     last = first.summary["rounds"]
     assert (

@@ -68,7 +68,7 @@ def variances(models: Models) -> npt.NDArray[np.float64]:
 
 @each_graph
 @pytest.mark.parametrize("beta", [0.25, 0.5])
-def test_one_plain_merge_leaves_the_share_of_the_closed_form(topology: Topology, count: int, beta: float) -> None:
+def test_one_plain_merge_shrinks_variance_as_predicted(topology: Topology, count: int, beta: float) -> None:
     graph = topology.graph(World(1, count), 1)
     models = independent(count)
     after = variances(merged(models, mixing(graph, self_weight=beta), correct=False))
@@ -101,7 +101,7 @@ def test_corrected_merges_keep_the_variance_for_500_merges_without_drift(topolog
     assert after == pytest.approx(np.full(count, before), rel=4 * SAMPLING)
 
 
-def test_the_preset_of_the_paper_keeps_the_variance_too() -> None:
+def test_tian2024_preset_keeps_variance() -> None:
     graph = kinds.Regular(degree=4).graph(World(1, 16), 1)
     mixed = mixing(graph, self_weight=0.5, target="neighbours")
     models = independent(16)
@@ -111,7 +111,7 @@ def test_the_preset_of_the_paper_keeps_the_variance_too() -> None:
     assert variances(models).mean() == pytest.approx(before, rel=1e-4)
 
 
-def test_the_factor_fades_to_one_as_models_align() -> None:
+def test_correction_has_no_effect_on_identical_models() -> None:
     mixed = mixing(kinds.Complete().graph(World(1, 6), 1))
     models = merged(independent(6), mixed, correct=True)
     again = merged(models, mixed, correct=True)

@@ -29,7 +29,7 @@ def write(folder: Path, text: str) -> Path:
     ],
     ids=["blanks", "networkx", "remarks and tabs", "commas", "semicolons", "byte order mark", "quoted"],
 )
-def test_the_forms_of_other_tools_are_understood(tmp_path: Path, text: str) -> None:
+def test_common_edge_list_formats_are_read(tmp_path: Path, text: str) -> None:
     assert read_edges(write(tmp_path, text), 3).tolist() == [[0, 1], [1, 2]]
 
 
@@ -47,14 +47,14 @@ def test_the_forms_of_other_tools_are_understood(tmp_path: Path, text: str) -> N
         ("2 2", "an edge must join two different clients, got '2 2'"),
     ],
 )
-def test_every_other_line_is_rejected_with_its_number(tmp_path: Path, line: str, message: str) -> None:
+def test_invalid_line_is_rejected_with_line_number(tmp_path: Path, line: str, message: str) -> None:
     path = write(tmp_path, f"0 1\n{line}\n")
     with pytest.raises(ScenarioError) as error:
         read_edges(path, 3)
     assert str(error.value).replace('"', "'").startswith(f"{path}:2:1: {message}")
 
 
-def test_all_wrong_lines_are_reported_at_once_at_validation(tmp_path: Path) -> None:
+def test_validation_reports_all_invalid_lines(tmp_path: Path) -> None:
     write(tmp_path, "0 1\nx y\n1 2 3\n")
     found = list(Edges(path="graph.txt").problems_in(World(0, 3, folder=str(tmp_path))))
     assert [(key, message.split(": ")[0]) for key, message in found] == [
@@ -63,7 +63,7 @@ def test_all_wrong_lines_are_reported_at_once_at_validation(tmp_path: Path) -> N
     ]
 
 
-def test_a_comment_may_follow_a_title_that_is_as_wide_as_the_header(tmp_path: Path) -> None:
+def test_title_comment_and_header_lines_are_skipped(tmp_path: Path) -> None:
     path = tmp_path / "edges.csv"
     path.write_text("Export, 3 May 2024\n\n# a path\nsource,target\n0,1\n1,2\n")
     assert read_edges(path, 3).tolist() == [[0, 1], [1, 2]]

@@ -41,7 +41,7 @@ def merged(
     return out[0], merge([row], out, parts, correct=correct)
 
 
-def test_the_first_hand_check_of_equal_weights() -> None:
+def test_equal_weights_match_hand_calculation() -> None:
     out, told = merged([[1, 2, 3, 4], [4, 1, 2, 3]])
     np.testing.assert_allclose(out, [2.5, 0.9188611699, 2.5, 4.0811388301], rtol=1e-7)
     assert told.before[0, 0] == 0.5
@@ -49,13 +49,13 @@ def test_the_first_hand_check_of_equal_weights() -> None:
     assert told.factors[0, 0] == pytest.approx(np.sqrt(2.5), rel=1e-15)
 
 
-def test_the_second_hand_check_takes_the_mean_of_variances_and_not_of_deviations() -> None:
+def test_target_is_mean_of_variances_not_of_deviations() -> None:
     out, told = merged([[0, 2], [4, 4]])
     np.testing.assert_allclose(out, [1.7928932188, 3.2071067812], rtol=1e-7)
     assert told.factors[0, 0] == pytest.approx(np.sqrt(2), rel=1e-15)
 
 
-def test_without_correction_the_result_is_the_average_and_the_factor_is_only_told() -> None:
+def test_without_correction_factor_is_reported_but_not_applied() -> None:
     out, told = merged([[1, 2, 3, 4], [4, 1, 2, 3]], correct=False)
     assert out.tolist() == [2.5, 1.5, 2.5, 3.5]
     assert told.factors[0, 0] == pytest.approx(np.sqrt(2.5))
@@ -102,12 +102,12 @@ def test_a_model_and_its_negative_stay_finite_and_are_counted() -> None:
     assert np.isfinite(told.factors).all()
 
 
-def test_a_zero_target_from_others_keeps_the_average() -> None:
+def test_zero_target_variance_keeps_average() -> None:
     out, _ = merged([[1, 2, 3], [5, 5, 5]], [0.5, 0.5], targets=[0.0, 1.0])
     assert out.tolist() == [3.0, 3.5, 4.0]
 
 
-def test_a_flat_tensor_with_a_large_mean_is_measured_exactly() -> None:
+def test_variance_is_accurate_despite_large_mean() -> None:
     one = np.float32(1000.0) + np.arange(64, dtype=np.float32) / 1024
     found = compute_moments(one[None], flat(64))
     assert found.variances[0, 0] == pytest.approx(one.astype(np.float64).var(), rel=1e-9)
@@ -122,7 +122,7 @@ models_of = st.integers(2, 6).flatmap(
 
 @given(models_of, st.randoms(use_true_random=False))
 @settings(max_examples=60, deadline=None)
-def test_the_order_of_models_moves_only_rounding(models: list[list[float]], shuffle: st.DataObject) -> None:
+def test_order_of_models_affects_only_rounding(models: list[list[float]], shuffle: st.DataObject) -> None:
     order = list(range(len(models)))
     shuffle.shuffle(order)  # type: ignore[attr-defined]
     one, told = merged(models)
@@ -162,7 +162,7 @@ def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[fl
     st.lists(st.floats(0.015625, 1.0), min_size=1, max_size=9),
 )
 @settings(max_examples=100, deadline=None)
-def test_identical_models_come_out_exactly(model: list[float], weights: list[float]) -> None:
+def test_identical_models_merge_to_themselves(model: list[float], weights: list[float]) -> None:
     one = np.asarray(model, np.float32) + np.float32(0)  # no negative zeros: -0.0 + 0.0 is 0.0
     shares = np.asarray(weights) / np.sum(weights)
     out, told = merged(np.tile(one, (len(weights), 1)), shares)
@@ -188,7 +188,7 @@ def test_the_factor_follows_the_closed_form_of_correlated_models() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 5000, 70_000])
-def test_a_row_has_identical_results_alone_and_in_company(size: int) -> None:
+def test_batched_merge_equals_single_merge(size: int) -> None:
     rng = np.random.default_rng(4)
     tensors = TensorSlices.from_layout(Layout(("a", "b"), ((1, size), (size, 1))), "all")
     models = rng.normal(size=(12, 2 * size)).astype(np.float32)

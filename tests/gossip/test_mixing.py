@@ -47,7 +47,7 @@ def matrix(graph: Graph, **options: Any) -> np.ndarray[Any, Any]:
     return mixing(graph, **options).to_dense(graph.num_clients)
 
 
-def test_every_kind_of_graph_is_tested_and_has_one_word() -> None:
+def test_every_topology_is_covered_by_these_tests() -> None:
     members = get_args(get_args(kinds.AnyTopology)[0])
     words = {next(f.default for f in fields(kind) if f.name == "kind") for kind in members}
     assert words == {*UNDIRECTED, "one_peer_exponential"}
@@ -90,18 +90,18 @@ def test_a_graph_is_a_function_of_the_seed_and_has_no_loops(topology: Topology, 
     assert {(b, a) for a, b in pairs} == pairs
 
 
-def test_metropolis_looks_at_the_larger_degree() -> None:
+def test_metropolis_weights_use_larger_degree() -> None:
     mixed = matrix(kinds.Star().graph(World(0, 5), 1))
     np.testing.assert_allclose(mixed[0], 0.2)
     assert mixed[1].tolist() == pytest.approx([0.2, 0.8, 0, 0, 0])
 
 
-def test_uniform_looks_at_the_own_degree() -> None:
+def test_uniform_weights_use_own_degree() -> None:
     mixed = matrix(kinds.Star().graph(World(0, 5), 1), law="uniform")
     assert mixed[1].tolist() == pytest.approx([0.5, 0.5, 0, 0, 0])
 
 
-def test_a_self_weight_replaces_the_law() -> None:
+def test_self_weight_overrides_mixing_weights() -> None:
     mixed = matrix(kinds.Star().graph(World(0, 5), 1), self_weight=0.6)
     assert mixed[0].tolist() == pytest.approx([0.6, 0.1, 0.1, 0.1, 0.1])
     assert mixed[1].tolist() == pytest.approx([0.4, 0.6, 0, 0, 0])
@@ -153,14 +153,14 @@ def test_known_gaps_in_closed_form() -> None:
     assert spectral_gap([mixing(GAPS["star 5"])], 5) == pytest.approx(0.2, abs=1e-12)
 
 
-def test_the_gap_of_many_clients_comes_from_power_iteration() -> None:
+def test_spectral_gap_of_large_graph_is_approximated() -> None:
     graph = kinds.Regular(degree=8).graph(World(1, 400), 1)
     mixed = mixing(graph)
     exact = 1 - np.sort(np.abs(np.linalg.eigvalsh(mixed.to_dense(400))))[-2]
     assert spectral_gap([mixed], 400) == pytest.approx(exact, rel=0.02)
 
 
-def test_a_graph_that_falls_apart_is_rejected_unless_allowed() -> None:
+def test_disconnected_graph_is_rejected_unless_allowed() -> None:
     split = kinds.Edges(pairs=((0, 1), (2, 3)))
     with pytest.raises(ScenarioError, match="2 parts"):
         Gossip(topology=split).start(World(1, 4))
@@ -186,7 +186,7 @@ def test_a_graph_that_falls_apart_is_rejected_unless_allowed() -> None:
         (kinds.Edges(path="nowhere.txt"), 3, "path"),
     ],
 )
-def test_graphs_that_do_not_fit_the_clients_are_named(topology: Topology, count: int, key: str) -> None:
+def test_invalid_topology_options_are_reported_by_key(topology: Topology, count: int, key: str) -> None:
     found = list(Gossip(topology=topology).problems_in(World(0, count)))
     assert found[0][0] == f"topology.{key}".rstrip(".")
 
@@ -206,14 +206,14 @@ def test_changing_graphs_change_and_fixed_ones_do_not() -> None:
         assert (first != second) == changes
 
 
-def test_presets_choose_options_and_given_ones_win() -> None:
+def test_presets_set_defaults() -> None:
     assert (Gossip(preset="plain").correction, Gossip().correction) == ("none", "none")
     assert Gossip(preset="corrected").correction == "variance"
     chosen = Gossip(preset="tian2024", self_weight=0.25)
     assert (chosen.correction, chosen.self_weight, chosen.target) == ("variance", 0.25, "neighbours")
 
 
-def test_what_is_written_wins_over_a_preset_also_where_it_is_the_default() -> None:
+def test_explicit_default_value_overrides_preset() -> None:
     assert Gossip(preset="corrected", correction="none").correction == "none"
     chosen = Gossip(preset="tian2024", self_weight=None, target="all")
     assert (chosen.correction, chosen.self_weight, chosen.target) == ("variance", None, "all")
@@ -221,10 +221,10 @@ def test_what_is_written_wins_over_a_preset_also_where_it_is_the_default() -> No
         assert again == chosen
 
 
-def test_a_label_tells_what_is_written_beside_a_preset() -> None:
+def test_label_includes_options_that_override_preset() -> None:
     assert build_label(Gossip(preset="corrected", correction="none")) == "gossip:preset=corrected:correction=none"
 
 
-def test_the_shipped_sweep_over_topologies_has_rows_with_and_without_correction() -> None:
+def test_topology_sweep_has_runs_with_and_without_correction() -> None:
     runs = expand(Path(__file__).parents[2] / "scenarios" / "gossip" / "topologies.yaml")
     assert [run.strategy.correction for run in runs] == ["none", "variance"] * 4

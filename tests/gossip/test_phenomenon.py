@@ -41,7 +41,7 @@ def steps_to_half(folder: Path, hidden: list[int], seed: int, limit: int, **stra
 
 
 @pytest.mark.parametrize("seeds", [SEEDS[:1], pytest.param(SEEDS, marks=pytest.mark.full)], ids=["one", "three"])
-def test_with_three_layers_plain_gossip_takes_five_times_as_long_and_the_corrected_as_a_common_start(
+def test_correction_speeds_up_three_layer_model_fivefold(
     seeds: tuple[int, ...], tmp_path: Path
 ) -> None:
     corrected, common = [], []
@@ -56,7 +56,7 @@ def test_with_three_layers_plain_gossip_takes_five_times_as_long_and_the_correct
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", SEEDS)
-def test_with_five_layers_plain_gossip_stays_at_chance_while_the_corrected_learns(seed: int, tmp_path: Path) -> None:
+def test_five_layer_model_learns_only_with_correction(seed: int, tmp_path: Path) -> None:
     taken, _ = steps_to_half(tmp_path / "corrected", [64] * 4, seed, 300, correction="variance")
     assert taken < 300
     plain, best = steps_to_half(tmp_path / "plain", [64] * 4, seed, 5 * taken)

@@ -56,7 +56,7 @@ def series(run: fedsim.Run, metric: str) -> list[float]:
     return list(run.rounds.query(f"metric == '{metric}'").sort_values("round")["value"])
 
 
-def test_a_hand_check_runs_from_a_scenario(tmp_path: Path) -> None:
+def test_merge_matches_hand_calculation(tmp_path: Path) -> None:
     plain = fedsim.run(gossip(POINTS, correction="none"), out=tmp_path / "plain")
     assert nodes(plain).tolist() == [[2.5, 1.5, 2.5, 3.5]] * 2
     corrected = fedsim.run(gossip(POINTS, correction="variance"), out=tmp_path / "corrected")
@@ -72,7 +72,7 @@ def test_params_hold_all_models_and_their_mean_by_name(tmp_path: Path) -> None:
         assert run.summary["params_sha256"] == params_sha256(arrays["nodes"])
 
 
-def test_weights_that_are_no_matrix_are_left_alone_by_default(tmp_path: Path) -> None:
+def test_vectors_are_not_corrected_by_default(tmp_path: Path) -> None:
     scenario = {**POINTS, "strategy": {"name": "gossip", "topology": {"kind": "complete"}, "correction": "variance"}}
     run = fedsim.run(scenario, out=tmp_path / "run")
     assert nodes(run).tolist() == [[2.5, 1.5, 2.5, 3.5]] * 2
@@ -93,7 +93,7 @@ def test_an_absent_client_neither_trains_nor_merges(tmp_path: Path) -> None:
     assert series(run, "messages_attempted") == [2, 0]
 
 
-def test_the_mean_of_the_models_descends_like_the_gradient_of_the_mean(tmp_path: Path) -> None:
+def test_mean_model_follows_gradient_descent(tmp_path: Path) -> None:
     # doubly stochastic mixing keeps the mean, and with one curvature the mean's gradient is the mean gradient
     centers = [[float(k), 1.0] for k in range(6)]
     scenario = {
@@ -109,14 +109,14 @@ def test_the_mean_of_the_models_descends_like_the_gradient_of_the_mean(tmp_path:
     np.testing.assert_allclose(nodes(run).mean(axis=0), goal + 0.75**5 * (start - goal), rtol=1e-5)
 
 
-def test_edges_that_are_down_carry_nothing(tmp_path: Path) -> None:
+def test_dropped_edges_carry_no_messages(tmp_path: Path) -> None:
     run = fedsim.run(gossip(POINTS, edge_drop_fraction=1.0), out=tmp_path / "run")
     assert nodes(run).tolist() == POINTS["model"]["init"]
     assert [series(run, f"messages_{what}") for what in ("attempted", "dropped", "delivered")] == [[2], [2], [0]]
     assert series(run, "bytes_exchanged") == [0]
 
 
-def test_models_start_independent_or_from_the_same_draw(tmp_path: Path) -> None:
+def test_initialization_is_independent_or_common(tmp_path: Path) -> None:
     still = {**DIGITS, "client": {"lr": 0}, "rounds": 1}
     apart = fedsim.run(gossip(still, self_weight=1.0), out=tmp_path / "independent")
     experiment = build(read(still, {}))
@@ -127,7 +127,7 @@ def test_models_start_independent_or_from_the_same_draw(tmp_path: Path) -> None:
     assert series(same, "consensus_distance") == [0.0, 0.0]
 
 
-def test_evaluations_say_what_the_models_are(tmp_path: Path) -> None:
+def test_evaluation_metrics_match_final_models(tmp_path: Path) -> None:
     run = fedsim.run(DIGITS, out=tmp_path / "run")
     experiment, models = build(read(DIGITS, {})), nodes(run)
     judged = [experiment.evaluator.evaluate(model) for model in models]
@@ -173,7 +173,7 @@ def test_only_the_sampled_nodes_are_evaluated(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ticks", [None, TICKS], ids=["rounds", "ticks"])
-def test_messages_balance_over_a_run(ticks: Any, tmp_path: Path) -> None:
+def test_message_counts_add_up(ticks: Any, tmp_path: Path) -> None:
     scenario = gossip({**DIGITS, "rounds": 12}, edge_drop_fraction=0.2, asynchronous=ticks)
     run = fedsim.run(scenario, out=tmp_path / "run")
     attempted, dropped, delivered, flying = (
@@ -184,7 +184,7 @@ def test_messages_balance_over_a_run(ticks: Any, tmp_path: Path) -> None:
     assert (flying.sum() > 0) == (ticks is not None)
 
 
-def test_ticks_without_waiting_are_synchronous_rounds(tmp_path: Path) -> None:
+def test_asynchronous_without_delay_equals_synchronous(tmp_path: Path) -> None:
     scenario = gossip({**DIGITS, "participation": {"kind": "full"}}, correction="variance")
     rounds = fedsim.run(scenario, out=tmp_path / "rounds")
     ticks = fedsim.run(gossip(scenario, asynchronous={"interval": [1, 1], "buffer": 4}), out=tmp_path / "ticks")
@@ -219,7 +219,7 @@ def test_clients_train_within_their_interval(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("option", ["edge_drop_fraction", "self_weight"])
-def test_every_numeric_option_moves_the_result(option: str, tmp_path: Path) -> None:
+def test_numeric_options_change_results(option: str, tmp_path: Path) -> None:
     plain = fedsim.run(DIGITS, out=tmp_path / "plain")
     moved = fedsim.run(gossip(DIGITS, **{option: 0.3}), out=tmp_path / "moved")
     assert plain.summary["params_sha256"] != moved.summary["params_sha256"]
@@ -238,7 +238,7 @@ def test_momentum_stays_with_the_client_from_round_to_round(tmp_path: Path) -> N
     assert nodes(run).tolist() == [[-2.0]]
 
 
-def test_the_number_of_nodes_moves_no_merge(tmp_path: Path) -> None:
+def test_number_of_nodes_does_not_affect_merging(tmp_path: Path) -> None:
     still = {**DIGITS, "client": {"lr": 0}}
     hashes = {
         fedsim.run({**still, "engine": {"kind": "serial", "nodes": count}}, out=tmp_path / str(count)).summary[
@@ -249,7 +249,7 @@ def test_the_number_of_nodes_moves_no_merge(tmp_path: Path) -> None:
     assert len(hashes) == 1
 
 
-def test_who_crashes_keeps_the_model_and_is_left_out(tmp_path: Path) -> None:
+def test_crashed_clients_are_dropped_or_fail_run(tmp_path: Path) -> None:
     scenario = {**DIGITS, "faults": {"crash": 0.3, "nan": 0.1}, "on_client_error": "drop", "rounds": 4}
     run = fedsim.run(scenario, out=tmp_path / "run")
     assert np.isfinite(nodes(run)).all()
@@ -259,7 +259,7 @@ def test_who_crashes_keeps_the_model_and_is_left_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # the limit may strike a destructor
-def test_who_takes_too_long_is_left_out(tmp_path: Path) -> None:
+def test_timed_out_client_keeps_its_model(tmp_path: Path) -> None:
     scenario = {**DIGITS, "rounds": 1, "on_client_error": "drop"}
     scenario["client"] = {**DIGITS["client"], "local_steps": 20_000, "timeout_s": 0.02}
     run = fedsim.run(gossip(scenario, self_weight=1.0), out=tmp_path / "run")
@@ -274,7 +274,7 @@ class StopError(BaseException):
 
 @pytest.mark.parametrize("ticks", [None, TICKS], ids=["rounds", "ticks"])
 @pytest.mark.parametrize("saved", [2, None], ids=["saved", "never saved"])
-def test_a_run_that_goes_on_has_the_results_of_one_that_never_stopped(ticks: Any, saved: Any, tmp_path: Path) -> None:
+def test_resumed_run_equals_uninterrupted_run(ticks: Any, saved: Any, tmp_path: Path) -> None:
     scenario = {**DIGITS, "rounds": 9, "participation": {"kind": "full"}}
     base = gossip(scenario, asynchronous=ticks, edge_drop_fraction=0.1)
     if saved:
@@ -307,20 +307,20 @@ def test_a_run_that_goes_on_has_the_results_of_one_that_never_stopped(ticks: Any
         ({"server_lr": 0.5}, "strategy.server_lr"),
     ],
 )
-def test_wrong_options_are_rejected_by_name(change: dict[str, Any], key: str) -> None:
+def test_invalid_options_are_rejected_by_key(change: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as error:
         read(gossip(DIGITS, **change), {})
     assert key in {problem.key for problem in error.value.problems}
 
 
-def test_what_needs_a_server_model_is_rejected() -> None:
+def test_features_that_need_a_server_are_rejected() -> None:
     for section, key in (({"engine": {"kind": "flower"}}, "engine.kind"), ({"probe": {"every": 1}}, "probe")):
         with pytest.raises(ScenarioError) as error:
             read({**DIGITS, **section}, {})
         assert [problem.key for problem in error.value.problems] == [key]
 
 
-def test_a_resolved_scenario_reads_back_as_itself(tmp_path: Path) -> None:
+def test_saved_scenario_reproduces_run(tmp_path: Path) -> None:
     run = fedsim.run(gossip({**DIGITS, "rounds": 1}, preset="tian2024"), out=tmp_path / "one")
     again = fedsim.run(run.folder / "scenario.yaml", out=tmp_path / "two")
     assert again.summary["scenario_hash"] == run.summary["scenario_hash"]
