@@ -12,7 +12,7 @@ from fedsim.cli import main
 from fedsim.core import NonFiniteError, Rule
 from fedsim.core.config.catalogue import lazy_catalogue
 from tests import commands
-from tests.buffered.test_bits import ASYNCHRONOUS, DIGITS, bits
+from tests.buffered.test_reproducibility import ASYNCHRONOUS, DIGITS, bits
 
 FULL = pytest.mark.full
 SMALL = {"data": {"dataset": "digits", "clients": 6}, "client": {"local_steps": 2, "batch_size": 8, "lr": 0.05}}

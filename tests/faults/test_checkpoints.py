@@ -21,7 +21,7 @@ from fedsim.engine.run.run import Run, execute, resume
 from fedsim.store.database import Store
 from fedsim.study.verify import verify
 from fedsim.system.remote_folder import CheckpointURL
-from tests.faults.scenes import assert_as_undisturbed, scene, undisturbed
+from tests.faults.helpers import assert_as_undisturbed, scene, undisturbed
 
 pytestmark = pytest.mark.faults
 

@@ -24,7 +24,7 @@ from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
 from fedsim.participation.faults import FAULTS
 from fedsim.store.database import Store
-from tests.faults.scenes import scene
+from tests.faults.helpers import scene
 
 pytestmark = pytest.mark.faults
 

@@ -17,7 +17,7 @@ from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import DiskError
 from fedsim.engine.run.run import execute, resume
-from tests.faults.scenes import assert_as_undisturbed, scene, undisturbed
+from tests.faults.helpers import assert_as_undisturbed, scene, undisturbed
 
 pytestmark = pytest.mark.faults
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")

@@ -13,7 +13,7 @@ import pytest
 
 from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
-from tests.faults.scenes import assert_as_undisturbed, scene, undisturbed
+from tests.faults.helpers import assert_as_undisturbed, scene, undisturbed
 
 pytestmark = pytest.mark.faults
 

@@ -27,7 +27,7 @@ from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute
 from fedsim.metrics.peak_rss import list_process_tree
 from fedsim.system.portable import read_command_line
-from tests.faults.scenes import (
+from tests.faults.helpers import (
     BAD,
     COHORTS,
     ENDLESS,

@@ -12,7 +12,7 @@ from fedsim.api import read
 from fedsim.backends.ray.hosts import RayHosts
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
-from tests.faults.scenes import scene
+from tests.faults.helpers import scene
 
 pytestmark = [
     pytest.mark.faults,

@@ -15,7 +15,7 @@ from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.worker import Worker
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
-from tests.faults.scenes import scene
+from tests.faults.helpers import scene
 
 # Ray's two agents are Python programs. This start-up hook keeps them from ever getting ready.
 HELD_AGENTS = """

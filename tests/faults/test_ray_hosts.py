@@ -24,7 +24,7 @@ from fedsim.backends.ray.session import RaySession, open_ray_session
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute
 from fedsim.store.database import Store
-from tests.faults.scenes import (
+from tests.faults.helpers import (
     BAD,
     COHORTS,
     ROUND,

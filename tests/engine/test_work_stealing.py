@@ -20,7 +20,7 @@ from fedsim.backends.processes.work_stealing import MAX_STOLEN, balance_load
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build
 from fedsim.engine.run.run import Run
-from tests.faults.scenes import assert_as_undisturbed, notices
+from tests.faults.helpers import assert_as_undisturbed, notices
 
 WORLD: dict[str, Any] = {
     "name": "sharing",

@@ -14,7 +14,7 @@ import pytest
 from benchmarks.victims import CODES, Command, as_documented, environment, until
 from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
-from tests.faults.scenes import ENDLESS, assert_as_undisturbed, assert_resumes_as_undisturbed, scene, undisturbed
+from tests.faults.helpers import ENDLESS, assert_as_undisturbed, assert_resumes_as_undisturbed, scene, undisturbed
 
 pytestmark = [
     pytest.mark.faults,
