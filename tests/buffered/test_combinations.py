@@ -12,7 +12,7 @@ from fedsim.cli import main
 from fedsim.core import NonFiniteError, Rule
 from fedsim.core.config.catalogue import lazy_catalogue
 from tests import commands
-from tests.buffered.test_reproducibility import ASYNCHRONOUS, DIGITS, bits
+from tests.buffered.test_reproducibility import ASYNCHRONOUS, DIGITS, read_results
 
 FULL = pytest.mark.full
 SMALL = {"data": {"dataset": "digits", "clients": 6}, "client": {"local_steps": 2, "batch_size": 8, "lr": 0.05}}
@@ -29,7 +29,7 @@ def test_personalization_matches_synchronous_run_and_resumes(method, tmp_path):
     delayed = scenario | {"devices": ASYNCHRONOUS["devices"], "server": {"kind": "buffered", "buffer": 3}, "rounds": 6}
     fedsim.run(delayed | {"rounds": 3, "checkpoint": {"every": 3}}, out=tmp_path / "short")
     resumed, whole = fedsim.resume(tmp_path / "short", rounds=6), fedsim.run(delayed, out=tmp_path / "whole")
-    assert (bits(resumed), resumed.summary["final"]) == (bits(whole), whole.summary["final"])
+    assert (read_results(resumed), resumed.summary["final"]) == (read_results(whole), whole.summary["final"])
 
 
 RULES = [name for name, kind in strategies.catalogue().items() if issubclass(kind, Rule)]
@@ -80,6 +80,7 @@ def test_job_that_fails_early_is_reported_on_arrival(tmp_path):
     assert dropped.query("metric == 'staleness_max'")["value"].tolist() == [0] * 4
 
 
+@pytest.mark.usefixtures("quick_studies")
 def test_runs_in_a_study_equal_single_runs_and_verify(tmp_path):
     scenario = ASYNCHRONOUS | {"rounds": 5, "seed": 0}
     entries = ["fedbuff", {"name": "rounds", "strategy": {"name": "fedavg"}, "server": {"kind": "rounds"}}]
@@ -94,7 +95,7 @@ def test_probe_does_not_change_results(tmp_path):
     scenario = ASYNCHRONOUS | {"rounds": 6, "strategy": {"name": "fedasync"}}
     probed = fedsim.run(scenario | {"probe": {"every": 3, "draws": 8}}, out=tmp_path / "probed")
     assert probed.summary["probe"]["this"]["variance"] > 0
-    assert bits(probed) == bits(fedsim.run(scenario, out=tmp_path / "plain"))
+    assert read_results(probed) == read_results(fedsim.run(scenario, out=tmp_path / "plain"))
 
 
 @FULL

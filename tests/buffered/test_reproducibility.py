@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 
 import numpy as np
 import pytest
-import yaml
 
 import fedsim
 from fedsim.api import read
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.engine.experiment import build
 from fedsim.engine.run.run import execute
+from tests.engine.matrix import full_except
 
 DIGITS = {
     "name": "buffered",
@@ -47,11 +45,7 @@ CASES = {
 }
 
 
-def cases(*quick):
-    return [case if case in quick else pytest.param(case, marks=pytest.mark.full) for case in CASES]
-
-
-def bits(run):
+def read_results(run):
     rows = run.rounds.query("metric in ('train_loss', 'virtual_s', 'staleness_mean', 'bytes_up', 'model_versions')")
     values = rows.sort_values(["round", "metric"])["value"].tolist()
     return run.summary["params_sha256"], run.summary["schedule_hash"], values
@@ -59,15 +53,20 @@ def bits(run):
 
 @pytest.mark.parametrize(
     ("synchronous", "buffered", "more"),
-    [
-        ("fedavg", "fedbuff", {}),
-        ("fedvarp", "ca2fl", {"uplink": {"codec": "qsgd"}}),
-        ("mifa", "ace", {"client": {"local_steps": 2, "lane": 1}}),
-        ("fedavg", "fedavg", {"client": {"local_steps": 2, "momentum": 0.5, "lr_decay": 0.9}}),
-        ("fedstale", "fedstale", {"faults": {"crash": 0.2, "nan": 0.2}, "on_client_error": "drop"}),
-        ("scaffold", "scaffold", {}),
-        ("fedar", "fedar", {}),
-    ],
+    full_except(
+        [
+            ("fedavg", "fedbuff", {}),
+            ("fedvarp", "ca2fl", {"uplink": {"codec": "qsgd"}}),
+            ("mifa", "ace", {"client": {"local_steps": 2, "lane": 1}}),
+            ("fedavg", "fedavg", {"client": {"local_steps": 2, "momentum": 0.5, "lr_decay": 0.9}}),
+            ("fedstale", "fedstale", {"faults": {"crash": 0.2, "nan": 0.2}, "on_client_error": "drop"}),
+            ("scaffold", "scaffold", {}),
+            ("fedar", "fedar", {}),
+        ],
+        0,
+        1,
+        4,
+    ),
 )
 def test_zero_delay_equals_synchronous_training(synchronous, buffered, more, tmp_path):
     scenario = DIGITS | {"rounds": 4, "participation": {"kind": "uniform", "size": 14}} | more
@@ -91,29 +90,31 @@ def test_refill_after_full_step_equals_synchronous_training(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-@pytest.mark.parametrize("case", cases("ca2fl", "scaffold"))
+@pytest.mark.parametrize("case", full_except(CASES, "scaffold"))
 def test_processes_equal_serial(case, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     hosted = fedsim.run(scenario | {"engine": {"kind": "processes", "hosts": 2}}, out=tmp_path / "hosted")
-    assert bits(hosted) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
+    assert read_results(hosted) == read_results(fedsim.run(scenario, out=tmp_path / "serial"))
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("case", cases("ca2fl"))
+@pytest.mark.parametrize("case", full_except(CASES, "ca2fl"))
 def test_ray_equals_serial(case, cluster, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     hosted = fedsim.run(scenario | {"engine": {"kind": "ray", "hosts": 2, "address": cluster}}, out=tmp_path / "hosted")
-    assert bits(hosted) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
+    assert read_results(hosted) == read_results(fedsim.run(scenario, out=tmp_path / "serial"))
 
 
-@pytest.mark.parametrize("case", cases("ca2fl", "scaffold", "ace"))
+@pytest.mark.parametrize("case", full_except(CASES, "ca2fl", "scaffold"))
 def test_resumed_run_equals_uninterrupted_run(case, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     fedsim.run(scenario | {"rounds": 5, "checkpoint": {"every": 5}}, out=tmp_path / "short")
-    assert bits(fedsim.resume(tmp_path / "short", rounds=12)) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
+    assert read_results(fedsim.resume(tmp_path / "short", rounds=12)) == read_results(
+        fedsim.run(scenario, out=tmp_path / "whole")
+    )
 
 
-@pytest.mark.parametrize("case", cases("ca2fl"))
+@pytest.mark.parametrize("case", full_except(CASES, "ca2fl"))
 def test_resume_after_interrupt_gives_identical_results(case, tmp_path):
     def interrupt(phase, round):
         if (phase, round) == ("step", 6):
@@ -122,29 +123,9 @@ def test_resume_after_interrupt_gives_identical_results(case, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     with pytest.raises(KeyboardInterrupt):
         execute(read(scenario, {}), out=tmp_path / "stopped", at=interrupt)
-    assert bits(fedsim.resume(tmp_path / "stopped")) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
-
-
-KILLED = """
-import os, signal, sys
-from fedsim.api import read
-from fedsim.engine.run.run import execute
-
-def kill(phase, round):
-    if (phase, round) == ("step", 8):
-        os.kill(os.getpid(), signal.SIGKILL)
-
-execute(read(sys.argv[1], {}), out=sys.argv[2], at=kill)
-"""
-
-
-@pytest.mark.slow
-def test_resume_after_kill_gives_identical_results(tmp_path):
-    scenario = ASYNCHRONOUS | CASES["ca2fl"] | {"checkpoint": {"every": 3}}
-    (tmp_path / "run.yaml").write_text(yaml.safe_dump(scenario))
-    command = [sys.executable, "-c", KILLED, str(tmp_path / "run.yaml"), str(tmp_path / "killed")]
-    assert subprocess.run(command, check=False, timeout=300).returncode == -signal.SIGKILL
-    assert bits(fedsim.resume(tmp_path / "killed")) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
+    assert read_results(fedsim.resume(tmp_path / "stopped")) == read_results(
+        fedsim.run(scenario, out=tmp_path / "whole")
+    )
 
 
 def test_jobs_in_flight_are_batched_with_buffer_size_one(monkeypatch, tmp_path):

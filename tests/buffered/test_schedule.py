@@ -101,6 +101,7 @@ def test_buffer_fills_although_clients_crash(tmp_path):
     assert sum(metric(run, "num_crashed")) > 8
 
 
+@pytest.mark.usefixtures("quick_studies")
 def test_strategies_share_schedule_unless_message_sizes_differ(tmp_path):
     settings = scenario(9, server={"buffer": 2}, devices=LOGNORMAL | {"up_bytes_per_s": 2.0}, rounds=20)
     comparison = fedsim.compare(

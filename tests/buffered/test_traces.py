@@ -6,6 +6,7 @@ import pytest
 
 import fedsim
 from fedsim.core.errors import FedsimError
+from tests.engine.matrix import full_except
 from tests.strategies.through_yaml import points
 
 TWO = """
@@ -91,7 +92,7 @@ BY_SPEED = {
     "engine": {"kind": "serial", "nodes": 1},
     "evaluate": {"every": 100_000},
 }
-ENDS = [
+FINAL_MODELS = [
     ({"name": "fedbuff", "staleness": "constant"}, 2.00),
     ({"name": "fedbuff"}, 1.43),
     ({"name": "ca2fl"}, 3.00),
@@ -102,7 +103,7 @@ ENDS = [
 @pytest.mark.parametrize(
     ("lr", "rounds", "error"), [(0.01, 600, 0.05), pytest.param(0.001, 8000, 0.01, marks=pytest.mark.full)]
 )
-@pytest.mark.parametrize(("strategy", "end"), ENDS)
+@pytest.mark.parametrize(("strategy", "end"), full_except(FINAL_MODELS, 1))
 def test_unequal_speeds_bias_the_final_model(strategy, end, lr, rounds, error, tmp_path):
     client = {"local_steps": 1, "lr": lr}
     run = fedsim.run(BY_SPEED | {"strategy": strategy, "client": client, "rounds": rounds}, out=tmp_path / "run")

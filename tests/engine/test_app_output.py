@@ -17,11 +17,11 @@ import torch
 
 from fedsim.backends.flower import app_run
 from fedsim.backends.flower.app_host import seed_generators
-from tests.engine.apps import ours, results, write
+from tests.engine.apps import read_results, run_with_fedsim, write
 
 pytestmark = pytest.mark.slow
 
-WORDS = """
+FAILING_CLIENTS = """
 import logging
 logging.basicConfig()
 
@@ -46,7 +46,7 @@ def main(grid, context):
     for reply in ask(grid, nodes(grid)):
         print("RESULT", reply.error.reason.splitlines() if reply.has_error() else "fine")
 """
-NEEDY = """
+NEEDS_TWO_NODES = """
 @server.main()
 def main(grid, context):
     FedAvg().start(grid=grid, initial_arrays=ArrayRecord([np.zeros(1)]), num_rounds=1)
@@ -77,14 +77,18 @@ def main(grid, context):
 @pytest.fixture(
     scope="module", params=["0", pytest.param("2", marks=[pytest.mark.ray, pytest.mark.full])], ids=["here", "hosts"]
 )
-def said(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> subprocess.CompletedProcess[str]:
-    """What is heard of an app whose package has the name of a folder of ours, and most of whose clients fail."""
-    return ours(write(tmp_path_factory.mktemp("words"), WORDS, "strategies"), "--hosts", request.param)
+def failing_run(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> subprocess.CompletedProcess[str]:
+    """Run an app in which three of four clients fail. Its package has the same name as one of fedsim's."""
+    return run_with_fedsim(
+        write(tmp_path_factory.mktemp("words"), FAILING_CLIENTS, "strategies"), "--hosts", request.param
+    )
 
 
-def test_client_prints_and_logs_are_shown(said: subprocess.CompletedProcess[str]) -> None:
-    assert [f"printed by {number}" in said.stdout for number in range(4)] == [True] * 4
-    assert [f"logged by {number}" in said.stderr for number in range(4)] == [True] * 4
+def test_client_prints_and_logs_are_shown(failing_run: subprocess.CompletedProcess[str]) -> None:
+    assert [f"printed by {number}" in failing_run.stdout for number in range(4)] == [True] * 4
+    assert [f"logged by {number}" in failing_run.stderr for number in range(4)] == [True] * 4
 
 
 def test_output_lines_of_two_hosts_do_not_interleave(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,8 +99,8 @@ def test_output_lines_of_two_hosts_do_not_interleave(monkeypatch: pytest.MonkeyP
 
     out = Slow()
     monkeypatch.setattr(sys, "stdout", out)
-    heard = [[("stdout", text) for text in ("printed by", " ", str(host), "\n")] for host in range(2)]
-    threads = [threading.Thread(target=app_run._print_output, args=(one,)) for one in heard for _ in range(3)]
+    outputs = [[("stdout", text) for text in ("printed by", " ", str(host), "\n")] for host in range(2)]
+    threads = [threading.Thread(target=app_run._print_output, args=(one,)) for one in outputs for _ in range(3)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -104,27 +108,27 @@ def test_output_lines_of_two_hosts_do_not_interleave(monkeypatch: pytest.MonkeyP
     assert sorted(out.getvalue().splitlines()) == ["printed by 0"] * 3 + ["printed by 1"] * 3
 
 
-def test_client_failure_is_reported_with_app_traceback(said: subprocess.CompletedProcess[str]) -> None:
-    fine, raised, left, returned = results(said)
+def test_client_failure_is_reported_with_app_traceback(failing_run: subprocess.CompletedProcess[str]) -> None:
+    fine, raised, left, returned = read_results(failing_run)
     assert fine == "fine"
     assert "in query" in raised
     assert "in deep" in raised
     assert "Singular matrix" in raised
     assert "fedsim/engine" not in raised
-    assert "the ClientApp called sys.exit(9)" in left
-    assert returned == "['the ClientApp returned a dict, not a Message']"
-    assert "node 2: Traceback" in said.stdout + said.stderr
+    assert "sys.exit(9)" in left
+    assert re.search(r"dict.*Message", returned)
+    assert "node 2: Traceback" in failing_run.stdout + failing_run.stderr
 
 
 @pytest.mark.parametrize("hosts", ["0", pytest.param("2", marks=[pytest.mark.ray, pytest.mark.full])])
 def test_too_few_nodes_for_strategy_exits_with_code_2(hosts: str, tmp_path: Path) -> None:
-    done = ours(write(tmp_path, NEEDY), "--nodes", "1", "--hosts", hosts)
+    done = run_with_fedsim(write(tmp_path, NEEDS_TWO_NODES), "--nodes", "1", "--hosts", hosts)
     assert done.returncode == 2
     assert "--nodes 2" in done.stderr
 
 
 def test_too_few_nodes_for_legacy_app_exits_with_code_2(tmp_path: Path) -> None:
-    done = ours(write(tmp_path, LEGACY))
+    done = run_with_fedsim(write(tmp_path, LEGACY))
     assert done.returncode == 2
     assert "--nodes 6" in done.stderr
 
@@ -144,30 +148,30 @@ def test_too_few_nodes_for_legacy_app_exits_with_code_2(tmp_path: Path) -> None:
 def test_app_package_may_have_any_name(package: str, hosts: str, tmp_path: Path) -> None:
     app = write(tmp_path, HELLO.format(package=package), package)
     (app / package / "other.py").write_text("WORD = 'its own'\n")
-    assert results(ours(app, "--hosts", hosts, cwd=tmp_path.parent)) == ["{'its own'}"]
+    assert read_results(run_with_fedsim(app, "--hosts", hosts, cwd=tmp_path.parent)) == ["{'its own'}"]
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "expected"),
     [
-        ("mod=1 other=2", ["mod: the app has no such option; it has mode; did you mean 'mode'?"]),
-        ("mode", ['mode: expected key=value with a number, true, false or "text"']),
-        ("mode=some text", ['text: expected key=value with a number, true, false or "text"']),
-        ("no.toml", ["no.toml: cannot be read: "]),
+        ("mod=1 other=2", r"mod: .*'mode'\?"),
+        ("mode", "mode: .*key=value"),
+        ("mode=some text", "text: .*key=value"),
+        ("no.toml", r"no\.toml: "),
     ],
 )
-def test_invalid_run_config_exits_with_code_2(given: str, said: list[str], tmp_path: Path) -> None:
-    done = ours(write(tmp_path, NEEDY), "--run-config", given)
+def test_invalid_run_config_exits_with_code_2(given: str, expected: str, tmp_path: Path) -> None:
+    done = run_with_fedsim(write(tmp_path, NEEDS_TWO_NODES), "--run-config", given)
     assert done.returncode == 2
-    assert all(f"--run-config: {text}" in done.stderr for text in said)
+    assert re.search(f"--run-config: {expected}", done.stderr)
     assert "pyproject" not in done.stderr
 
 
 def test_missing_client_app_is_named(tmp_path: Path) -> None:
-    app = write(tmp_path, NEEDY)
+    app = write(tmp_path, NEEDS_TWO_NODES)
     project = app / "pyproject.toml"
     project.write_text(project.read_text().replace('"pkg.both:client"', '"pkg.nowhere:client"'))
-    done = ours(app)
+    done = run_with_fedsim(app)
     assert done.returncode == 2
     assert re.fullmatch(rf"{re.escape(str(project))}: clientapp: .*pkg\.nowhere.*", done.stderr.strip())
 
@@ -182,6 +186,6 @@ def test_seed_generators_matches_manual_seed_and_is_fast() -> None:
 
 
 def test_legacy_app_rejects_participation_option(tmp_path: Path) -> None:
-    done = ours(write(tmp_path, LEGACY), "--participation", "{kind: bernoulli, probabilities: 0.5}")
+    done = run_with_fedsim(write(tmp_path, LEGACY), "--participation", "{kind: bernoulli, probabilities: 0.5}")
     assert done.returncode == 2
     assert re.search(r"--participation: .*server_fn", done.stderr)

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.backends.flower.app_participation import AppParticipation, ObservedRound
-from tests.engine.apps import ours, results, write
+from tests.engine.apps import read_results, run_with_fedsim, write
 
 BODY = """
 @client.train()
@@ -24,31 +24,33 @@ def train(msg, context):
 
 @server.main()
 def main(grid, context):
-    strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=LEAST)
+    strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=MIN_NODES)
     found = strategy.start(
         grid=grid, initial_arrays=ArrayRecord([np.zeros(1)]), num_rounds=4,
         evaluate_fn=lambda round, arrays: MetricRecord({"accuracy": round / 10, "size": 3.0}))
     print("RESULT", found.arrays.to_numpy_ndarrays()[0].tolist())
 """
-CHANCE = "{kind: markov, probabilities: 0.5, activation: 0.3}"
+MARKOV = "{kind: markov, probabilities: 0.5, activation: 0.3}"
 
 
-def run(folder: Path, out: str, *options: str, world: str = CHANCE) -> tuple[list[str], list[dict[str, str]]]:
-    told = results(ours(folder, "--participation", world, "--seed", "4", "--out", str(folder / out), *options))
+def run(folder: Path, out: str, *options: str, participation: str = MARKOV) -> tuple[list[str], list[dict[str, str]]]:
+    printed = read_results(
+        run_with_fedsim(folder, "--participation", participation, "--seed", "4", "--out", str(folder / out), *options)
+    )
     with (folder / out / "rounds.csv").open() as rows:
-        return told, list(csv.DictReader(rows))
+        return printed, list(csv.DictReader(rows))
 
 
 @pytest.fixture
 def app(tmp_path: Path) -> Path:
-    return write(tmp_path / "app", BODY.replace("LEAST", "1"))
+    return write(tmp_path / "app", BODY.replace("MIN_NODES", "1"))
 
 
 @pytest.mark.slow
 def test_app_sees_only_available_nodes_and_rounds_are_recorded(app: Path) -> None:
-    told, rows = run(app, "one")
+    printed, rows = run(app, "one")
     again, same = run(app, "two")
-    assert (told, rows) == (again, same)
+    assert (printed, rows) == (again, same)
     store: Any = fedsim.load(str(app / "fedsim.db"))
     first = store[store["run"] == json.loads((app / "one" / "summary.json").read_text())["run"]]
     by = {name: part.sort_values("round")["value"].tolist() for name, part in first.groupby("metric")}
@@ -72,11 +74,11 @@ def test_two_hosts_give_same_participants_and_results(app: Path) -> None:
 
 @pytest.mark.slow
 def test_waiting_for_more_nodes_advances_availability(tmp_path: Path) -> None:
-    app = write(tmp_path / "app", BODY.replace("LEAST", "2"))
+    app = write(tmp_path / "app", BODY.replace("MIN_NODES", "2"))
     cohorts = "{kind: schedule, cohorts: [[0], [1, 2], [3], [0, 1, 3], [2, 3], [0, 2]]}"
-    _, rows = run(app, "run", world=cohorts)
-    # round 1 waits for [1, 2], and asks as many as it first saw; round 2, a round later, meets [3] and waits for
-    # [0, 1, 3]; then there are [2, 3] and [0, 2]
+    _, rows = run(app, "run", participation=cohorts)
+    # Round 1 sees one node, waits for [1, 2] and samples one of them. Round 2 sees [3], waits for [0, 1, 3] and samples
+    # one again. Rounds 3 and 4 see [2, 3] and [0, 2].
     assert [int(row["cohort_size"]) for row in rows] == [1, 1, 2, 2]
     losses = [float(row["train_loss"]) for row in rows]
     assert losses[0] in (1.0, 2.0)
@@ -86,7 +88,7 @@ def test_waiting_for_more_nodes_advances_availability(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_invalid_participation_is_rejected_with_suggestion(app: Path) -> None:
-    done = ours(app, "--participation", "{kind: bernouli, probabilities: 0.5}")
+    done = run_with_fedsim(app, "--participation", "{kind: bernouli, probabilities: 0.5}")
     assert done.returncode == 2
     assert "did you mean 'bernoulli'?" in done.stderr
 
@@ -99,24 +101,24 @@ class Alternating:
 
 
 def test_round_ends_when_strategy_configures_next_round() -> None:
-    heard: list[ObservedRound] = []
-    world = AppParticipation(Alternating(), heard.append)
+    observed: list[ObservedRound] = []
+    participation = AppParticipation(Alternating(), observed.append)
 
     def configure(round: int, looks: int = 1) -> list[int]:
-        with world.configuring_round(round):
-            return [world.list_available_nodes(look=True).tolist() for _ in range(looks)][-1]
+        with participation.configuring_round(round):
+            return [participation.list_available_nodes(look=True).tolist() for _ in range(looks)][-1]
 
     assert [configure(1), configure(1), configure(2)] == [[0, 1], [0, 1], [2, 3]]
-    assert [one.round for one in heard] == [1]
-    world.record_metrics("server", {"accuracy": 0.5, "list": [1]}, 2)
-    world.close()
-    assert heard[1].metrics == {"server": {"accuracy": 0.5}}
-    assert heard[1].present.tolist() == [2, 3]
-    # who looks more than twice waits: the next round comes, and later ones follow on that
+    assert [one.round for one in observed] == [1]
+    participation.record_metrics("server", {"accuracy": 0.5, "list": [1]}, 2)
+    participation.close()
+    assert observed[1].metrics == {"server": {"accuracy": 0.5}}
+    assert observed[1].present.tolist() == [2, 3]
+    # A strategy that lists the nodes more than twice is waiting for them, so the availability advances by one round.
     assert [configure(3, looks=2), configure(4, looks=3), configure(5)] == [[0, 1], [0, 1], [2, 3]]
 
 
-OURS = """
+FEDSIM_STRATEGY = """
 import fedsim.flower
 
 @client.train()
@@ -137,7 +139,7 @@ def main(grid, context):
 
 @pytest.mark.slow
 def test_fedsim_strategy_uses_available_nodes_and_can_restart(tmp_path: Path) -> None:
-    folder = write(tmp_path / "app", OURS)
-    told, rows = run(folder, "run", world="{kind: uniform, size: 2}")  # all four are never there at once
-    assert told == ["[2.0]", "[102.0]"]
+    folder = write(tmp_path / "app", FEDSIM_STRATEGY)
+    printed, rows = run(folder, "run", participation="{kind: uniform, size: 2}")  # The four are never all available.
+    assert printed == ["[2.0]", "[102.0]"]
     assert "4" not in {row["cohort_size"] for row in rows}

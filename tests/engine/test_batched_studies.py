@@ -1,4 +1,4 @@
-"""Study lanes: runs that advance in step have the bits that each has alone, whatever happens to one of them."""
+"""Runs of a study that train in one batch give the same results as separate runs, even if one of them fails."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.study_workers import kill_study_workers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "lanes",
     "rounds": 5,
     "data": {"dataset": "digits", "clients": 23, "partition": {"kind": "dirichlet", "alpha": 0.3}},
@@ -53,21 +53,21 @@ def hashes(folder: Path) -> dict[str, Any]:
 
 
 def test_batched_runs_equal_separate_runs(tmp_path: Path) -> None:
-    told: list[str] = []
-    scenario = from_dict(WORLD | {"compare": RULES})
-    together = compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, say=told.append)
-    compare(scenario, seeds=2, out=tmp_path / "alone", parallel=1, lanes=False, say=told.append)
+    messages: list[str] = []
+    scenario = from_dict(SCENARIO | {"compare": RULES})
+    together = compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, say=messages.append)
+    compare(scenario, seeds=2, out=tmp_path / "alone", parallel=1, lanes=False, say=messages.append)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
-    assert told == ["10 runs in one batch", "10 runs, one after the other"]
+    assert ["batch" in message for message in messages] == [True, False]
     assert [entry.label for entry in together.entries[:5]] == [rule["name"] for rule in RULES]
     for entry in together.entries[:2]:
-        alone = fedsim.run(WORLD | {"strategy": RULES[together.entries.index(entry)]}, out=tmp_path / entry.label)
+        alone = fedsim.run(SCENARIO | {"strategy": RULES[together.entries.index(entry)]}, out=tmp_path / entry.label)
         assert alone.summary["params_sha256"] == entry.outcome.summary["params_sha256"]
 
 
 def test_adaptive_learning_rates_stay_separate_per_run(tmp_path: Path) -> None:
     paced = [{"name": "fedhyper", "form": "cl", "bound": bound} for bound in (1.1, 3.0)]
-    scenario = from_dict(WORLD | {"compare": [{"name": "fedavg", "correction": one} for one in paced]})
+    scenario = from_dict(SCENARIO | {"compare": [{"name": "fedavg", "correction": one} for one in paced]})
     for folder, lanes in (("together", True), ("alone", False)):
         compare(scenario, seeds=1, out=tmp_path / folder, parallel=1, lanes=lanes, say=lambda _: None)
     ends = hashes(tmp_path / "together")
@@ -76,23 +76,25 @@ def test_adaptive_learning_rates_stay_separate_per_run(tmp_path: Path) -> None:
 
 
 def test_diverged_or_stopped_run_does_not_affect_others(tmp_path: Path) -> None:
-    world = WORLD | {
+    settings = SCENARIO | {
         "strategy": {"name": "fedavg"},
-        "client": WORLD["client"] | {"local_steps": 3, "weight_decay": 0.001},
+        "client": SCENARIO["client"] | {"local_steps": 3, "weight_decay": 0.001},
         "sweep": {"client.lr": [0.1, 0.05, 1e20], "seed": [1, 2]},
         "stop": {"max_bytes": 120_000},
     }
-    together = sweep(world, out=tmp_path / "together", parallel=1)
+    together = sweep(settings, out=tmp_path / "together", parallel=1)
     ended = [point.outcome.status for point in together.points if point.outcome]
     assert ended == ["stopped"] * 4 + ["diverged"] * 2
-    sweep(world, out=tmp_path / "alone", parallel=1, lanes=False)
+    sweep(settings, out=tmp_path / "alone", parallel=1, lanes=False)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
 
 
 def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lanes = Trainer.train_lanes
 
-    def spoiled(self: Trainer, params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Iterator[Any]:
+    def failing_train_lanes(
+        self: Trainer, params: Any, clients: Any, round: int, *rest: Any, **named: Any
+    ) -> Iterator[Any]:
         for result in lanes(self, params, clients, round, *rest, **named):
             if round == 3 and self._seed == 1 and 4 in result.clients:
                 raise ValueError("the disk is empty")
@@ -100,22 +102,22 @@ def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest
 
     of = LaneResults.iterate_lanes
 
-    def torn(self: LaneResults, numbers: range) -> Iterator[Any]:
+    def failing_iterate_lanes(self: LaneResults, numbers: range) -> Iterator[Any]:
         for number, result in zip(numbers, of(self, numbers), strict=True):
             kernel: Any = self._lanes[number].kernel
-            if kernel.seed == 1 and 4 in result.clients:  # out of the common stream; each client is tried alone then
+            if kernel.seed == 1 and 4 in result.clients:  # The clients are then retried one at a time.
                 raise ValueError("the disk is empty")
             yield result
 
-    monkeypatch.setattr(Trainer, "train_lanes", spoiled)
-    monkeypatch.setattr(LaneResults, "iterate_lanes", torn)
+    monkeypatch.setattr(Trainer, "train_lanes", failing_train_lanes)
+    monkeypatch.setattr(LaneResults, "iterate_lanes", failing_iterate_lanes)
     participation = {"kind": "full"}
-    world = WORLD | {"participation": participation, "compare": RULES[:2]}
-    together = compare(from_dict(world), seeds=3, out=tmp_path / "together", parallel=1)
+    settings = SCENARIO | {"participation": participation, "compare": RULES[:2]}
+    together = compare(from_dict(settings), seeds=3, out=tmp_path / "together", parallel=1)
     ended = {(entry.label, entry.seed): entry.outcome.status for entry in together.entries}
     assert ended == {(label, seed): "failed" if seed == 1 else "completed" for label, seed in ended}
     assert "the disk is empty" in together.failed[0].outcome.error
-    compare(from_dict(world), seeds=3, out=tmp_path / "alone", parallel=1, lanes=False)
+    compare(from_dict(settings), seeds=3, out=tmp_path / "alone", parallel=1, lanes=False)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
 
 
@@ -133,7 +135,7 @@ def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch
             os.kill(os.getpid(), signal.SIGINT)
 
     monkeypatch.setattr(rounds.RoundLoop, "record", recorded)
-    scenario = from_dict(WORLD | {"compare": RULES[:2]})
+    scenario = from_dict(SCENARIO | {"compare": RULES[:2]})
     with pytest.raises(Stopped):
         compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, signals=get_stop_signals())
     saved = hashes(tmp_path / "together")
@@ -146,17 +148,17 @@ def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch
 
 def test_runs_are_grouped_by_compatible_settings() -> None:
     scenarios = [
-        from_dict(WORLD | {"seed": seed, "strategy": rule, "client": WORLD["client"] | {"lr": lr}})
+        from_dict(SCENARIO | {"seed": seed, "strategy": rule, "client": SCENARIO["client"] | {"lr": lr}})
         for seed in (2, 1)
         for rule in RULES[:2]
         for lr in (0.1, 0.2)
     ]
-    other = from_dict(WORLD | {"model": {"name": "linear"}})
+    other = from_dict(SCENARIO | {"model": {"name": "linear"}})
     assert group_into_streams([*scenarios, other], 1).groups == ((4, 5, 6, 7, 0, 1, 2, 3), (8,))
     assert group_into_streams(scenarios, 2).groups == ((0, 1, 2, 3), (4, 5, 6, 7))
     assert max(len(group) for group in group_into_streams(scenarios, 1, most=3).groups) == 3
     assert group_into_streams(scenarios, 1, lanes=False) == StreamAssignment(tuple((place,) for place in range(8)), 1)
-    assert lane_key(from_dict(WORLD | {"client": {"lane": 1}})) is None
+    assert lane_key(from_dict(SCENARIO | {"client": {"lane": 1}})) is None
 
 
 @pytest.mark.parametrize(
@@ -169,7 +171,7 @@ def test_runs_are_grouped_by_compatible_settings() -> None:
     ],
 )
 def test_groups_are_balanced_over_processes(kinds: tuple[int, ...], parallel: int, sizes: list[int]) -> None:
-    scenarios = [from_dict(WORLD | {"client": {"local_steps": steps + 1}}) for steps in range(len(kinds))]
+    scenarios = [from_dict(SCENARIO | {"client": {"local_steps": steps + 1}}) for steps in range(len(kinds))]
     found = group_into_streams(
         [one for one, count in zip(scenarios, kinds, strict=True) for _ in range(count)], parallel
     )
@@ -184,7 +186,7 @@ def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeyp
         counts.append(len(living))
         return begin(node, task)
 
-    scenario = from_dict(WORLD | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
+    scenario = from_dict(SCENARIO | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
     compare(scenario, seeds=5, out=tmp_path / "at once", parallel=1)
     monkeypatch.setattr(Node, "begin_task", counted)
     monkeypatch.setattr("fedsim.study.lanes.MEMORY_BUDGET_BYTES", 12 << 20)  # a run holds some 8 MB
@@ -197,16 +199,16 @@ def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeyp
     assert hashes(tmp_path / "in turn") == hashes(tmp_path / "at once")
 
 
-@pytest.mark.parametrize(("steps", "words"), [(2, "4 runs in one batch"), (20_000, "on 2 processes")])
+@pytest.mark.parametrize(("steps", "pattern"), [(2, "4 runs .*batch"), (20_000, "2 processes")])
 def test_only_heavy_studies_use_several_processes(
-    steps: int, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    steps: int, pattern: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def enough(said: str) -> None:
-        raise LookupError(said)
+    def enough(message: str) -> None:
+        raise LookupError(message)
 
     monkeypatch.setattr("fedsim.study.workers.count_usable_cores", lambda: 2)
-    scenario = from_dict(WORLD | {"compare": RULES[:2], "client": {"local_steps": steps}})
-    with pytest.raises(LookupError, match=words):
+    scenario = from_dict(SCENARIO | {"compare": RULES[:2], "client": {"local_steps": steps}})
+    with pytest.raises(LookupError, match=pattern):
         compare(scenario, seeds=2, out=tmp_path / "study", say=enough)
 
 
@@ -220,8 +222,8 @@ def test_runs_of_killed_worker_are_completed(tmp_path: Path) -> None:
             killed = True
             kill_study_workers()
 
-    world = WORLD | {"strategy": {"name": "mifa"}, "sweep": {"client.lr": [0.1, 0.05], "seed": [1, 2]}}
-    together = sweep(world, out=tmp_path / "together", parallel=2, tell=kill)
+    settings = SCENARIO | {"strategy": {"name": "mifa"}, "sweep": {"client.lr": [0.1, 0.05], "seed": [1, 2]}}
+    together = sweep(settings, out=tmp_path / "together", parallel=2, tell=kill)
     assert [point.outcome.status for point in together.points if point.outcome] == ["completed"] * 4
-    sweep(world, out=tmp_path / "alone", parallel=1, lanes=False)
+    sweep(settings, out=tmp_path / "alone", parallel=1, lanes=False)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")

@@ -1,4 +1,4 @@
-"""Speed must cost nothing: lanes agree with the plain loop, bits do not move, and nothing piles up."""
+"""Batched training matches training one client at a time, work is balanced over hosts, and no objects leak."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.engine.run.run import execute
 
 SIZES = (3, 17, 8, 1, 30, 12, 5, 9)
-"""Examples of each client: unequal, so that steps and last batches differ; in odd company with a batch of 8."""
+"""The number of examples of each client. With a batch size of 8, their step counts and last batches differ."""
 MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
     "linear": ((20,), {"name": "linear"}),
     "mlp": ((20,), {"name": "mlp", "hidden": [16, 8]}),
@@ -36,7 +36,7 @@ def scenario(folder: Path, model: str, **more: Any) -> dict[str, Any]:
     path = folder / f"{model}.npz"
     np.savez(path, x=x, y=y, x_test=x[:5], y_test=y[:5], client=np.repeat(np.arange(len(SIZES)), SIZES))
     return {
-        "name": "laws",
+        "name": "batched",
         "rounds": 1,
         "data": {"dataset": "npz", "path": str(path), "partition": {"kind": "natural", "column": "client"}},
         "model": config,
@@ -58,9 +58,7 @@ def params(folder: Path) -> np.ndarray[Any, np.dtype[np.float32]]:
 @pytest.mark.parametrize(
     "model", [pytest.param(name, marks=pytest.mark.full if name.startswith("resnet") else ()) for name in MODELS]
 )
-def test_batched_round_equals_sequential_round(
-    model: str, options: dict[str, float], tmp_path: Path
-) -> None:
+def test_batched_round_equals_sequential_round(model: str, options: dict[str, float], tmp_path: Path) -> None:
     source = scenario(tmp_path, model)
     for lane in (1, 3):
         work = {**source["client"], **options, "lane": lane}
@@ -76,15 +74,13 @@ def test_batched_round_equals_sequential_round(
 def test_kernel_is_named_in_log_and_summary(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "fedsim"):
         run = fedsim.run(scenario(tmp_path, "mlp"), out=tmp_path / "run")
-    told = run.summary["engine"]["training"]
-    assert told.startswith("stack, ")
-    assert f"training: {told}" in caplog.messages
+    training = run.summary["engine"]["training"]
+    assert training.startswith("stack, ")
+    assert f"training: {training}" in caplog.messages
 
 
 @pytest.mark.slow
-def test_batched_results_do_not_depend_on_number_of_hosts(
-    two_hosts: dict[str, Any], tmp_path: Path
-) -> None:
+def test_batched_results_do_not_depend_on_number_of_hosts(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     work = {"local_steps": 3, "batch_size": 8, "lr": 0.05, "lane": 2}
     source = scenario(tmp_path, "cnn", client=work, rounds=4)
     source |= {"participation": {"kind": "uniform", "size": 7}}
@@ -144,7 +140,7 @@ def test_ray_object_store_is_freed_after_each_round(
             counts.append(len(ray._private.worker.global_worker.core_worker.get_all_reference_counts()))
 
     source = scenario(tmp_path, "mlp", rounds=12)
-    source |= {"model": {"name": "mlp", "hidden": [1024]}}  # 127 KB: travels apart from the messages
+    source |= {"model": {"name": "mlp", "hidden": [1024]}}  # At 127 KB, it is sent separately from the messages.
     source |= {"engine": {"kind": "ray", "hosts": 2, "address": cluster}}
     execute(read(source, {}), out=tmp_path / "run", at=at)
     assert len(counts) == 12

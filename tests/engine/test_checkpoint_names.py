@@ -21,7 +21,7 @@ NAMES = {
     "progress.ledger.weights": {"cutoffs", "rounds", "square", "total"},
     "watch": {"best", "finite", "last", "sent_bytes", "since", "virtual_s"},
 }
-"""Of a run of FedAU, as the first checkpoints of format 1 had them."""
+"""The array names in a FedAU checkpoint of format 1, by prefix."""
 
 
 def state(fill: float) -> TrainingState:
@@ -44,7 +44,7 @@ def test_checkpoint_array_names_are_stable(tmp_path: Path) -> None:
     }
     execute(from_dict(scenario), out=tmp_path / "run")
     with np.load(tmp_path / "run" / "checkpoints" / "round-00000002" / "state.npz") as saved:
-        names = {f"{room}.{name}" for room, names in NAMES.items() for name in names}
+        names = {f"{prefix}.{name}" for prefix, names in NAMES.items() for name in names}
         assert set(saved.files) == {*names, OUTLINE}
 
 

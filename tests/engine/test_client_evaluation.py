@@ -18,7 +18,7 @@ from fedsim.core import FedsimError, LocalWork, ScenarioError, rng
 from fedsim.engine.experiment import Experiment, build
 from fedsim.engine.run.run import resume
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "own",
     "seed": 4,
     "rounds": 4,
@@ -29,12 +29,12 @@ WORLD: dict[str, Any] = {
     "strategy": {"name": "fedavg"},
     "engine": {"kind": "serial"},
 }
-APART = WORLD | {"data": WORLD["data"] | {"test_per_client": 0.25}}
-ASKED = {"every": 2, "clients": "all", "personal_epochs": 1}
+WITH_TEST_SPLIT = SCENARIO | {"data": SCENARIO["data"] | {"test_per_client": 0.25}}
+EVALUATE = {"every": 2, "clients": "all", "personal_epochs": 1}
 
 
-def made(world: dict[str, Any] = WORLD, **evaluate: Any) -> Experiment:
-    return build(read(world | {"evaluate": {"every": 2, "clients": "all"} | evaluate}, {}))
+def build_with_evaluation(settings: dict[str, Any] = SCENARIO, **evaluate: Any) -> Experiment:
+    return build(read(settings | {"evaluate": {"every": 2, "clients": "all"} | evaluate}, {}))
 
 
 def params_of(experiment: Experiment) -> npt.NDArray[np.float32]:
@@ -51,15 +51,15 @@ def accuracy(params: npt.NDArray[np.float32], experiment: Experiment, data: Any,
     return float(((x @ weight.T + bias).argmax(axis=1) == rows.y[0]).mean())
 
 
-@pytest.mark.parametrize("world", [WORLD, APART], ids=["training examples", "own test part"])
-def test_client_metrics_match_loop_over_clients(world: dict[str, Any]) -> None:
-    experiment = made(world)
+@pytest.mark.parametrize("settings", [SCENARIO, WITH_TEST_SPLIT], ids=["training examples", "own test part"])
+def test_client_metrics_match_loop_over_clients(settings: dict[str, Any]) -> None:
+    experiment = build_with_evaluation(settings)
     assert experiment.judge is not None
     params, data = params_of(experiment), experiment.data
-    held: Any = data if world is WORLD else data.own_test  # type: ignore[attr-defined]
+    held: Any = data if settings is SCENARIO else data.own_test  # type: ignore[attr-defined]
     each = np.array([accuracy(params, experiment, held, client) for client in range(12)])
     found, _ = experiment.judge.evaluate(((params, None),), 0)
-    wanted = {"mean": each.mean(), "sd": each.std(), "worst_decile": np.sort(each)[:2].mean()}  # a tenth of 12, up
+    wanted = {"mean": each.mean(), "sd": each.std(), "worst_decile": np.sort(each)[:2].mean()}  # 12 / 10, rounded up
     wanted |= {f"q{q}": np.quantile(each, q / 100) for q in (10, 50, 90)}
     for key, value in wanted.items():
         assert found[f"client_accuracy_{key}"] == pytest.approx(value, abs=1e-12), key
@@ -67,13 +67,13 @@ def test_client_metrics_match_loop_over_clients(world: dict[str, Any]) -> None:
     assert found["client_accuracy_p1"] == pytest.approx(each[[11, 10]].mean(), abs=1e-12)
     assert found["client_accuracy_p3"] == pytest.approx(each[7], abs=1e-12)
     assert found["client_accuracy_p10"] == pytest.approx(each[0], abs=1e-12)
-    on = "the training examples of each client" if world is WORLD else "the own test part of each client"
+    on = "the training examples of each client" if settings is SCENARIO else "the own test part of each client"
     assert dict(experiment.judge.description) == {"metric": "accuracy", "clients": 12, "on": on}
     assert set(found) == set(experiment.judge.names)
 
 
 def test_personal_metrics_match_separate_fine_tuning() -> None:
-    experiment = made(APART, personal_epochs=2)
+    experiment = build_with_evaluation(WITH_TEST_SPLIT, personal_epochs=2)
     assert experiment.judge is not None
     params, data, scenario = params_of(experiment), experiment.data, experiment.scenario
     work = LocalWork(local_epochs=2, batch_size=8, lr=0.2)
@@ -94,15 +94,18 @@ def test_worst_decile_follows_metric_direction_and_ignores_nan() -> None:
     assert summarize_distribution("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
     assert summarize_distribution("client_r2", values, "higher")["client_r2_mean"] == 2.0
     assert summarize_distribution("client_auroc", np.array([np.nan]), "higher") == {}
-    told = average_by_participation_decile("m", np.arange(11.0), np.full(11, 0.5) + np.arange(11) * 0.01)
-    assert [told["m_p1"], told["m_p2"], told["m_p10"]] == [0.5, 2.0, 10.0]
+    deciles = average_by_participation_decile("m", np.arange(11.0), np.full(11, 0.5) + np.arange(11) * 0.01)
+    assert [deciles["m_p1"], deciles["m_p2"], deciles["m_p10"]] == [0.5, 2.0, 10.0]
 
 
 def test_evaluated_clients_are_sampled_by_seed() -> None:
-    few = made(clients=5).judge
+    few = build_with_evaluation(clients=5).judge
     assert few is not None
     assert len(few.clients.clients) == 5
-    again, other = made(clients=5).judge, made(WORLD | {"seed": 5}, clients=5).judge
+    again, other = (
+        build_with_evaluation(clients=5).judge,
+        build_with_evaluation(SCENARIO | {"seed": 5}, clients=5).judge,
+    )
     assert again is not None
     assert other is not None
     np.testing.assert_array_equal(few.clients.clients, again.clients.clients)
@@ -114,38 +117,38 @@ def test_first_task_metric_names_client_metrics(tmp_path: Path) -> None:
     stream = np.random.default_rng(2)
     x = stream.standard_normal((120, 3)).astype(np.float32)
     y = (x @ np.array([1.0, -2.0, 0.5]) + 0.1).astype(np.float32)
-    world = WORLD | {"model": {"name": "linear-regression"}, "participation": {"kind": "full"}}
-    world["evaluate"] = {"every": 2, "clients": 4}
+    settings = SCENARIO | {"model": {"name": "linear-regression"}, "participation": {"kind": "full"}}
+    settings["evaluate"] = {"every": 2, "clients": 4}
     np.savez(tmp_path / "numbers.npz", x=x, y=y, client=np.arange(120) % 6)
     partition = {"kind": "natural", "column": "client"}
-    world["data"] = {"dataset": "npz", "path": str(tmp_path / "numbers.npz"), "partition": partition}
-    final = fedsim.run(world, out=tmp_path / "run").summary["final"]
+    settings["data"] = {"dataset": "npz", "path": str(tmp_path / "numbers.npz"), "partition": partition}
+    final = fedsim.run(settings, out=tmp_path / "run").summary["final"]
     assert final["client_mse_worst_decile"] > final["client_mse_q90"] > final["client_mse_mean"] > 0
     assert not any(name.startswith("client_accuracy") for name in final)
 
 
 def test_client_evaluation_keeps_results_and_resumes_identically(tmp_path: Path) -> None:
-    plain = fedsim.run(WORLD, out=tmp_path / "plain").summary
-    judged = fedsim.run(WORLD, out=tmp_path / "judged", evaluate=ASKED).summary
+    plain = fedsim.run(SCENARIO, out=tmp_path / "plain").summary
+    evaluated = fedsim.run(SCENARIO, out=tmp_path / "judged", evaluate=EVALUATE).summary
     for key in ("params_sha256", "scenario_hash", "schedule_hash"):
-        assert judged[key] == plain[key], key
-    assert plain["final"].items() <= judged["final"].items()
-    assert judged["judged"]["on"] == "the training examples of each client"
-    half = fedsim.run(WORLD, out=tmp_path / "half", evaluate=ASKED, rounds=2, checkpoint={"every": 2})
-    assert resume(half.folder, rounds=4).summary["final"] == judged["final"]
+        assert evaluated[key] == plain[key], key
+    assert plain["final"].items() <= evaluated["final"].items()
+    assert evaluated["judged"]["on"] == "the training examples of each client"
+    half = fedsim.run(SCENARIO, out=tmp_path / "half", evaluate=EVALUATE, rounds=2, checkpoint={"every": 2})
+    assert resume(half.folder, rounds=4).summary["final"] == evaluated["final"]
     columns = (tmp_path / "judged" / "rounds.csv").read_text().splitlines()[0].split(",")
     assert {"client_accuracy_mean", "client_accuracy_p10", "personal_accuracy_mean"} <= set(columns)
 
 
 def test_two_hosts_equal_serial(two_hosts: dict[str, Any], tmp_path: Path) -> None:
-    alone = fedsim.run(APART, out=tmp_path / "alone", evaluate=ASKED).summary
-    hosts = fedsim.run(APART, out=tmp_path / "hosts", evaluate=ASKED, engine=two_hosts).summary
+    alone = fedsim.run(WITH_TEST_SPLIT, out=tmp_path / "alone", evaluate=EVALUATE).summary
+    hosts = fedsim.run(WITH_TEST_SPLIT, out=tmp_path / "hosts", evaluate=EVALUATE, engine=two_hosts).summary
     assert hosts["final"] == alone["final"]
     assert hosts["params_sha256"] == alone["params_sha256"]
 
 
 def test_client_test_split_is_disjoint_from_training_data() -> None:
-    whole, apart = made().data, made(APART).data
+    whole, apart = build_with_evaluation().data, build_with_evaluation(WITH_TEST_SPLIT).data
     own: Any = apart.own_test  # type: ignore[attr-defined]
     np.testing.assert_array_equal(own.num_examples, np.floor(whole.num_examples * 0.25 + 1e-9))
     np.testing.assert_array_equal(own.num_examples + apart.num_examples, whole.num_examples)
@@ -171,8 +174,8 @@ def test_custom_data_can_mark_client_test_examples(tmp_path: Path) -> None:
         "    return {'x': x, 'y': np.arange(20) % 2, 'client': client, 'test': test[1:] if broken else test}\n"
     )
     data = {"dataset": "./mine.py:load", "partition": {"kind": "natural", "column": "client"}}
-    world = WORLD | {"data": data, "participation": {"kind": "full"}, "evaluate": {"every": 2, "clients": "all"}}
-    (tmp_path / "own.yaml").write_text(json.dumps(world))  # JSON is YAML
+    settings = SCENARIO | {"data": data, "participation": {"kind": "full"}, "evaluate": {"every": 2, "clients": "all"}}
+    (tmp_path / "own.yaml").write_text(json.dumps(settings))  # JSON is YAML
     experiment = build(read(tmp_path / "own.yaml", {}))
     own: Any = experiment.data.own_test  # type: ignore[attr-defined]
     assert own.num_examples.tolist() == [1, 1, 1, 1]
@@ -187,31 +190,31 @@ def test_custom_data_can_mark_client_test_examples(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"strategy": {"name": "gossip"}}, "gossip has no global model"),
+        ({"strategy": {"name": "gossip"}}, "evaluate.clients: .*gossip"),
         ({"evaluate": {"clients": 13}}, "evaluate.clients: .*12.*got 13"),
         ({"evaluate": {"personal_epochs": 1}}, "evaluate.clients: .*personal_epochs"),
         (
             {"evaluate": {}, "stop": {"metric": "client_accuracy_mean", "target": 0.5}},
-            "never measured in this run: give `evaluate.clients`",
+            "stop.metric: .*evaluate.clients",
         ),
-        ({"task": {"metrics": []}}, "first of task.metrics, which is empty"),
+        ({"task": {"metrics": []}}, "evaluate.clients: .*task.metrics"),
         (
             {
                 "data": {"dataset": "quadratic", "centers": [[0.0], [1.0]], "curvature": [1.0, 1.0]},
                 "model": {"name": "point", "init": [0.0]},
                 "participation": {"kind": "full"},
             },
-            "quadratic has no examples",
+            "evaluate.clients: .*quadratic",
         ),
     ],
-    ids=["gossip", "too many", "who", "stop", "no metric", "quadratic"],
+    ids=["gossip", "too many", "no clients", "stop", "no metric", "quadratic"],
 )
 def test_unsupported_client_evaluation_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
-        read(WORLD | {"evaluate": {"clients": "all"}} | changes, {})
+        read(SCENARIO | {"evaluate": {"clients": "all"}} | changes, {})
 
 
 def test_empty_client_test_split_is_rejected() -> None:
-    data = WORLD["data"] | {"test_per_client": 0.001}
-    with pytest.raises(ScenarioError, match=r"data.test_per_client: 0.001 of each client's examples"):
-        build(read(WORLD | {"data": data}, {}))
+    data = SCENARIO["data"] | {"test_per_client": 0.001}
+    with pytest.raises(ScenarioError, match=r"data.test_per_client: .*0.001"):
+        build(read(SCENARIO | {"data": data}, {}))

@@ -17,9 +17,10 @@ from fedsim.core.sums import Dot, LinearSum, Sums, Vector
 from fedsim.engine.run.run import resume
 from fedsim.strategies.corrections.scaffold import Scaffold
 from fedsim.strategies.fedavg import FedAvg
+from tests.engine.matrix import full_except
 from tests.strategies.scripted import play, play_on, population
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "named memories",
     "seed": 4,
     "rounds": 6,
@@ -40,10 +41,10 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", full_except(STRATEGIES, "fedstale-feddyn", "amplified"))
 def test_resumed_run_equals_uninterrupted_run(strategy: str, tmp_path: Path) -> None:
     coarse = {"dtype": "int8", "tier": "disk"} if strategy == "fedstale-feddyn" else {}
-    scenario = WORLD | {"strategy": STRATEGIES[strategy], "memory": coarse}
+    scenario = SCENARIO | {"strategy": STRATEGIES[strategy], "memory": coarse}
     whole = fedsim.run(scenario, out=tmp_path / "whole")
     fedsim.run(scenario | {"rounds": 3}, out=tmp_path / "part")
     resumed = resume(tmp_path / "part", rounds=6)
@@ -52,7 +53,7 @@ def test_resumed_run_equals_uninterrupted_run(strategy: str, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_number_of_nodes_affects_only_rounding(nodes: int, tmp_path: Path) -> None:
-    scenario = WORLD | {"strategy": STRATEGIES["fedau-scaffold"]}
+    scenario = SCENARIO | {"strategy": STRATEGIES["fedau-scaffold"]}
     one, other = (
         fedsim.run(scenario | {"engine": {"kind": "serial", "nodes": count}}, out=tmp_path / str(count))
         for count in (4, nodes)
@@ -65,7 +66,7 @@ def test_number_of_nodes_affects_only_rounding(nodes: int, tmp_path: Path) -> No
 
 
 def test_two_hosts_equal_serial(two_hosts: dict[str, Any], tmp_path: Path) -> None:
-    scenario = WORLD | {"strategy": STRATEGIES["fedstale-feddyn"], "memory": {"dtype": "int8"}}
+    scenario = SCENARIO | {"strategy": STRATEGIES["fedstale-feddyn"], "memory": {"dtype": "int8"}}
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     spread = fedsim.run(scenario | {"engine": two_hosts}, out=tmp_path / "hosts")
     assert spread.summary["params_sha256"] == serial.summary["params_sha256"]
@@ -75,21 +76,21 @@ def test_two_hosts_equal_serial(two_hosts: dict[str, Any], tmp_path: Path) -> No
     ("strategy", "dtype", "most"),
     [
         *(("scaffold", dtype, 1e-12) for dtype in ("float32", "bfloat16", "int8")),
-        *(("feddyn", dtype, 1e-6) for dtype in ("bfloat16", "int8")),  # h adds up deltas, of which float32 rounds l_i
+        *(("feddyn", dtype, 1e-6) for dtype in ("bfloat16", "int8")),  # The clients add their deltas in float32.
         ({"name": "ifca", "clusters": 2, "inner": "scaffold"}, "float32", 1e-12),
     ],
 )
 def test_running_mean_of_control_variates_does_not_drift(
     strategy: Any, dtype: str, most: float, tmp_path: Path
 ) -> None:
-    scenario = WORLD | {"strategy": strategy, "memory": {"audit": 1, "dtype": dtype}}
+    scenario = SCENARIO | {"strategy": strategy, "memory": {"audit": 1, "dtype": dtype}}
     drift = fedsim.run(scenario, out=tmp_path / "run").rounds.query("metric == 'control_drift'")["value"]
     assert len(drift) == 6
     assert drift.max() < most
 
 
 def test_fedadmm_converges_with_rounded_state(tmp_path: Path) -> None:
-    """FedADMM's model is the mean of what its clients have sent: where that is kept in 8 bits, the model follows."""
+    """FedADMM's model is the mean of what its clients have sent, so it must follow the rounded stored values."""
     numbers = {"dataset": "quadratic", "centers": [[0.0, 3.0, 1.0], [4.0, 1.0, 7.0]], "curvature": [1.0, 3.0]}
     scenario = {
         **{"name": "rounded", "seed": 1, "rounds": 200, "data": numbers, "model": {"name": "point", "init": [1, 1, 1]}},
@@ -120,12 +121,9 @@ def test_int8_rounding_is_unbiased_and_reproducible() -> None:
     assert row_bytes(500, "int8") == 504
 
 
-# --- what a rule may ask -------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True)
-class Seen:
-    """What the rule below was told in its last step."""
+class ReceivedSums:
+    """The sums that the rule below received in its last step."""
 
     all: Vector
     products: Vector
@@ -134,16 +132,16 @@ class Seen:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asks(Rule):
-    """Asks for a sum over all memories, and for three products."""
+class RequestsEverything(Rule):
+    """Requests a sum over all stored updates, and three dot products."""
 
     linear: ClassVar[bool] = False
     remembers: ClassVar[bool] = True
 
-    def start(self, params: Any, population: Population) -> Seen:
-        return Seen(np.zeros(len(params)), np.zeros(3), 0.0, population)
+    def start(self, params: Any, population: Population) -> ReceivedSums:
+        return ReceivedSums(np.zeros(len(params)), np.zeros(3), 0.0, population)
 
-    def ask(self, state: Seen, cohort: Cohort) -> dict[str, LinearSum | Dot]:
+    def ask(self, state: ReceivedSums, cohort: Cohort) -> dict[str, LinearSum | Dot]:
         ones, everybody = np.ones(len(cohort)), np.arange(1.0, state.population.num_clients + 1)
         return {
             "update": LinearSum(ones),
@@ -153,7 +151,7 @@ class Asks(Rule):
             "h h": Dot(ones, "h", "h"),
         }
 
-    def step(self, state: Seen, cohort: Cohort, sums: Sums) -> tuple[Seen, Vector]:
+    def step(self, state: ReceivedSums, cohort: Cohort, sums: Sums) -> tuple[ReceivedSums, Vector]:
         products = np.concatenate([sums[name] for name in ("delta delta", "delta h", "h h")])
         steps = cohort.statistics.get("steps", 0.0)
         return replace(state, all=sums["all"], products=products, steps=steps), sums["update"]
@@ -167,36 +165,36 @@ def delta(round: int, client: int) -> list[float]:
 def test_sums_over_all_memories_and_dot_products_match_hand_calculation(nodes: int) -> None:
     cohorts = [[0, 1], [1, 3], []]
     seen = []
-    _, strategy, grid = play(Asks(), population(4), [[]], delta, size=2, nodes=nodes)
+    _, strategy, grid = play(RequestsEverything(), population(4), [[]], delta, size=2, nodes=nodes)
     for number, clients in enumerate(cohorts, start=2):
         strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
         play_on(strategy, grid, number)
         assert strategy.state is not None
         seen.append(strategy.state.rule)
-    # round 2: clients 0 and 1 for the first time, weights 10 (i + 1); nobody else is remembered
+    # round 2: clients 0 and 1 for the first time, weights 10 (i + 1); no other client has a stored update
     assert seen[0].all.tolist() == [10 * 2 + 20 * 2, 10 * 1 + 20 * 2]
     assert seen[0].products.tolist() == [2**2 + 1 + 2**2 + 4, 0.0, 0.0]
-    # round 3: 1 and 3 deliver, 0 is remembered from round 2
+    # round 3: 1 and 3 deliver, 0 has its stored update from round 2
     assert seen[1].all.tolist() == [1 * 2 + 20 * 3 + 40 * 3, 1 * 1 + 20 * 2 + 40 * 4]
     assert seen[1].products.tolist() == [9 + 4 + 9 + 16, 2 * (6 + 4), 4 + 4]
-    # round 4: nobody comes, all are remembered
+    # round 4: no participants, so only stored updates count
     assert seen[2].all.tolist() == [1 * 2 + 2 * 3 + 4 * 3, 1 * 1 + 2 * 2 + 4 * 4]
     assert [one.steps for one in seen] == [4.0, 4.0, 0.0]
 
 
 def test_missing_memory_counts_as_zero_in_dot_products() -> None:
     @dataclass(frozen=True, kw_only=True)
-    class Forgets(Asks):
+    class WithoutMemories(RequestsEverything):
         remembers: ClassVar[bool] = False
 
-        def ask(self, state: Seen, cohort: Cohort) -> dict[str, LinearSum | Dot]:
+        def ask(self, state: ReceivedSums, cohort: Cohort) -> dict[str, LinearSum | Dot]:
             return {name: asked for name, asked in super().ask(state, cohort).items() if name != "all"}
 
-        def step(self, state: Seen, cohort: Cohort, sums: Sums) -> tuple[Seen, Vector]:
+        def step(self, state: ReceivedSums, cohort: Cohort, sums: Sums) -> tuple[ReceivedSums, Vector]:
             return super().step(state, cohort, {**sums, "all": np.zeros(2)})
 
     for nodes in (1, 2):
-        _, strategy, _ = play(Forgets(), population(4), [[0, 1], [1, 2, 3]], delta, size=2, nodes=nodes)
+        _, strategy, _ = play(WithoutMemories(), population(4), [[0, 1], [1, 2, 3]], delta, size=2, nodes=nodes)
         assert strategy.state is not None
         assert strategy.state.rule.products.tolist() == [3 * 2**2 + 2**2 + 3**2 + 4**2, 0.0, 0.0]
 

@@ -19,7 +19,7 @@ from fedsim.backends.ray.session import start
 from fedsim.core import CapacityError, ClusterLostError, ScenarioError
 from fedsim.system.signals import Stopped, get_stop_signals
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "address",
     "seed": 1,
     "rounds": 2,
@@ -32,8 +32,8 @@ WORLD: dict[str, Any] = {
 
 
 @pytest.fixture
-def stranger() -> Iterator[str]:
-    """The address of something that is no Ray cluster and never says a word."""
+def silent_server() -> Iterator[str]:
+    """The address of a server that accepts connections but is not Ray and never replies."""
     with socket.socket() as listening:
         listening.bind(("127.0.0.1", 0))
         listening.listen()
@@ -41,40 +41,41 @@ def stranger() -> Iterator[str]:
 
 
 def test_unreachable_address_exits_with_code_5(tmp_path: Path) -> None:
-    with pytest.raises(ClusterLostError, match=r"127\.0\.0\.1:1\b") as error:
-        fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "address": "127.0.0.1:1"})
+    with socket.socket() as closed:  # The port is reserved, but it accepts no connection.
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        with pytest.raises(ClusterLostError, match=address) as error:
+            fedsim.run(SCENARIO, out=tmp_path / "run", engine={"kind": "ray", "address": address})
     assert error.value.exit_code == 5
 
 
-def test_address_of_non_ray_server_is_rejected(stranger: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_address_of_non_ray_server_is_rejected(silent_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "CONNECT_S", 0.2)
-    with pytest.raises(ClusterLostError, match=stranger):
-        ray_cluster.check_reachable(stranger)
+    with pytest.raises(ClusterLostError, match=silent_server):
+        ray_cluster.check_reachable(silent_server)
 
 
 @pytest.mark.parametrize("address", ["ray://head:10001", "head", "head:port"])
 def test_malformed_address_is_rejected(address: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.address: .*(ray://|host:port)"):
-        fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "address": address})
+        fedsim.run(SCENARIO, out=tmp_path / "run", engine={"kind": "ray", "address": address})
 
 
 def test_reserved_resource_names_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.resources: "):
-        fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "resources": {"GPU": 1}})
+        fedsim.run(SCENARIO, out=tmp_path / "run", engine={"kind": "ray", "resources": {"GPU": 1}})
 
 
 @pytest.mark.ray
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
-def test_host_classes_get_own_hosts_and_equal_serial(
-    strategy: str, cluster: str, tmp_path: Path
-) -> None:
+def test_host_classes_get_own_hosts_and_equal_serial(strategy: str, cluster: str, tmp_path: Path) -> None:
     phones = {"nodes": [0, 1], "resources": {"phones": 1}, "hosts": 2}
     trucks = {"nodes": [3], "resources": {"trucks": 1}}
     engine = {"kind": "ray", "address": cluster, "nodes": 4, "classes": [phones, trucks]}
     data = {"dataset": "quadratic", "centers": [[0.0], [2.0], [6.0], [9.0]]}
-    world = WORLD | {"strategy": {"name": strategy}, "data": data}
-    there = fedsim.run(world, out=tmp_path / "classes", engine=engine).summary
-    here = fedsim.run(world, out=tmp_path / "serial", engine={"kind": "serial", "nodes": 4}).summary
+    scenario = SCENARIO | {"strategy": {"name": strategy}, "data": data}
+    there = fedsim.run(scenario, out=tmp_path / "classes", engine=engine).summary
+    here = fedsim.run(scenario, out=tmp_path / "serial", engine={"kind": "serial", "nodes": 4}).summary
     assert there["params_sha256"] == here["params_sha256"]
     assert list(there["engine"]["hosts"].values()) == [[2], [0], [1], [3]]
 
@@ -84,14 +85,14 @@ def test_host_class_without_machine_raises_capacity_error(cluster: str, tmp_path
     ships = {"nodes": [0, 1], "resources": {"ships": 1}}
     engine = {"kind": "ray", "address": cluster, "nodes": 2, "classes": [ships], "capacity_timeout_s": 2}
     with pytest.raises(CapacityError, match=r"host-0 \(nodes 0, 1\).*1 CPU, 1 ships"):
-        fedsim.run(WORLD, out=tmp_path / "run", engine=engine)
+        fedsim.run(SCENARIO, out=tmp_path / "run", engine=engine)
 
 
 def test_invalid_host_classes_are_all_reported(tmp_path: Path) -> None:
     one = {"nodes": [0, 1, 9], "resources": {"big": 1}, "hosts": 4}
     engine = {"kind": "ray", "nodes": 4, "classes": [one, {"nodes": [1], "resources": {"CPU": 1}}]}
-    with pytest.raises(ScenarioError) as told:
-        fedsim.run(WORLD, out=tmp_path / "run", engine=engine)
+    with pytest.raises(ScenarioError) as caught:
+        fedsim.run(SCENARIO, out=tmp_path / "run", engine=engine)
     for line in (
         "engine.classes: ",
         "engine.classes.0.hosts: ",
@@ -99,7 +100,7 @@ def test_invalid_host_classes_are_all_reported(tmp_path: Path) -> None:
         "engine.classes.1.resources: ",
         "engine.classes.1.nodes: ",
     ):
-        assert line in str(told.value)
+        assert line in str(caught.value)
 
 
 @pytest.mark.parametrize(

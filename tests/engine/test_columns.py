@@ -49,8 +49,8 @@ def test_csv_columns_match_reported_metrics(case: str, tmp_path: Path) -> None:
         rows = list(csv.DictReader(file))
     filled = {name for row in rows for name, value in row.items() if value}
     assert set(rows[0]) == filled
-    told = {name for name in run.rounds["metric"].unique() if find_metric(name).column}
-    assert told == filled - {"round"}
+    reported = {name for name in run.rounds["metric"].unique() if find_metric(name).column}
+    assert reported == filled - {"round"}
 
 
 def test_higher_accuracy_and_lower_spread_are_better() -> None:

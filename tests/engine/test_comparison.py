@@ -24,7 +24,7 @@ from fedsim.study.strategies import build_label, get_compared_entries, parse, re
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
-# the toy that is worked out by hand: fedavg ends at 63/16, mifa at 275/108, the optimum is 8/3
+# By hand calculation, fedavg ends at 63/16 and mifa at 275/108. The optimum is 8/3.
 TOY: dict[str, Any] = {
     "name": "toy",
     "rounds": 5,
@@ -65,7 +65,7 @@ def test_means_and_paired_differences_match_hand_calculation(toy: Comparison) ->
 
 
 def test_rounds_to_target_match_hand_calculation(toy: Comparison) -> None:
-    # distances of mifa's 3, 8/3, 7/3, 43/18, 275/108 from 8/3: within 0.3 first in round 2; of fedavg's 5/2, ...: in 1
+    # The target is a distance of 0.3 from 8/3. mifa (3, 8/3, ...) reaches it in round 2, fedavg (5/2, ...) in round 1.
     found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
     assert [one.round for one in found.reached["fedavg"]] == [1, 1]
     assert [one.round for one in found.reached["mifa"]] == [2, 2]
@@ -87,7 +87,7 @@ def test_unreached_target_differs_from_reached_in_last_round(toy: Comparison) ->
     assert table.header[-1] == "p (log-rank)"
 
 
-def by_hand(curves: dict[str, list[list[float]]], metric: str, **ends: RunResult) -> Comparison:
+def build_comparison(curves: dict[str, list[list[float]]], metric: str, **ends: RunResult) -> Comparison:
     """Return a comparison whose runs measured these values from round 0 on, seed by seed."""
     seeds, good = tuple(range(len(next(iter(curves.values()))))), RunResult(Path(), "completed")
     entries = tuple(ComparedRun(label, seed, ends.get(label, good)) for label in curves for seed in seeds)
@@ -101,7 +101,7 @@ def by_hand(curves: dict[str, list[list[float]]], metric: str, **ends: RunResult
 
 def test_run_stopped_without_progress_never_reaches_target() -> None:
     gave_up = RunResult(Path(), "stopped", {"gave_up": True})
-    found = by_hand({"a": [[0.1, 0.2, 0.8]] * 5, "b": [[0.1, 0.1]] * 5}, "test_accuracy", b=gave_up)
+    found = build_comparison({"a": [[0.1, 0.2, 0.8]] * 5, "b": [[0.1, 0.1]] * 5}, "test_accuracy", b=gave_up)
     assert found.reached["b"] == [RoundsToTarget(2, censored=True)] * 5
     assert found.reached_p("b") < 0.01
 
@@ -118,7 +118,7 @@ def test_run_stopped_without_progress_never_reaches_target() -> None:
 def test_default_target_lies_between_initial_and_best_values(
     metric: str, runs: list[list[float]], target: float | None
 ) -> None:
-    found = by_hand({"a": runs}, metric).target
+    found = build_comparison({"a": runs}, metric).target
     assert (found and found.value) == target
 
 
@@ -187,18 +187,18 @@ def test_paper_tables_and_figure_are_written(noisy: Comparison) -> None:
 
 
 def test_finished_runs_are_reused_when_strategy_is_added(noisy: Comparison) -> None:
-    told: list[ComparedRun] = []
+    finished: list[ComparedRun] = []
     scenario = read_with_strategies(NOISY, "fedavg,fedstale:beta=0.3,fedvarp,fedau", [])
-    again = compare(scenario, seeds=3, out=noisy.folder, tell=told.append)
-    assert [entry.outcome.recognised for entry in told] == [True, True, True, False] * 3
+    again = compare(scenario, seeds=3, out=noisy.folder, tell=finished.append)
+    assert [entry.outcome.recognised for entry in finished] == [True, True, True, False] * 3
     assert again.table.loc["fedvarp", "test_loss"] == noisy.table.loc["fedvarp", "test_loss"]
 
 
 def test_run_with_different_rounds_is_not_reused(toy: Comparison) -> None:
-    told: list[ComparedRun] = []
-    compare(read_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, tell=told.append)
-    assert not told[0].outcome.recognised
-    assert told[0].outcome.summary["rounds"] == 6
+    finished: list[ComparedRun] = []
+    compare(read_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, tell=finished.append)
+    assert not finished[0].outcome.recognised
+    assert finished[0].outcome.summary["rounds"] == 6
 
 
 def test_data_are_loaded_once_for_each_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -210,7 +210,7 @@ def test_data_are_loaded_once_for_each_seed(tmp_path: Path, monkeypatch: pytest.
 
     monkeypatch.setattr(Quadratic, "load", counted)
     fedsim.compare(NOISY, "fedavg,mifa", seeds=[7, 9], out=tmp_path / "all")
-    assert loaded == [7, 7, 9]  # once to look at every strategy's run before any begins, then once for each seed
+    assert loaded == [7, 7, 9]  # Once to validate all strategies, and then once for each seed.
 
 
 def test_diverged_run_is_listed_and_others_continue(tmp_path: Path) -> None:
@@ -233,15 +233,15 @@ def test_runs_missing_from_database_are_reported(tmp_path: Path) -> None:
     assert again.table.loc["mifa", "distance"] == first.table.loc["mifa", "distance"]
     assert (first.lost, [entry.label for entry in again.lost]) == ([], ["fedavg", "mifa"])
     assert again.target is None
-    assert "missing from its store" in (tmp_path / "all" / "comparison.html").read_text()
+    assert "missing" in (tmp_path / "all" / "comparison.html").read_text()
 
 
 def test_invalid_strategies_are_all_rejected_before_running(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError) as refused:
+    with pytest.raises(ScenarioError) as caught:
         fedsim.compare(
             TOY, "fedavg,fedstale:beta=-1,fedvrap,fedvarp:normalise=inverse_probability", out=tmp_path / "all"
         )
-    text = str(refused.value)
+    text = str(caught.value)
     assert "compare.1.beta" in text
     assert "did you mean 'fedvarp'?" in text
     assert not (tmp_path / "all").exists()

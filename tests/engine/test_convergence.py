@@ -15,6 +15,7 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
 from fedsim.strategies.mifa import MIFA
+from tests.engine.matrix import full_except
 
 P = np.array([0.05, 0.2, 0.5, 0.9])
 CENTERS = np.array([0.0, 1.0, 3.0, 7.0])
@@ -63,22 +64,26 @@ OPTIMUM = weighted(np.ones(N))
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "point"),
-    [
-        (FedAvg(), weighted(participants_weights())),
-        (FedAvg(normalise="population"), weighted(P)),
-        (FedAU(cutoff=CUTOFF), weighted(1 - (1 - P) ** CUTOFF)),
-        (FedAvg(normalise="inverse_probability"), OPTIMUM),
-        (FedStale(beta=0.5), OPTIMUM),
-        (FedStale(beta=1.0), OPTIMUM),
-        (FedVARP(), OPTIMUM),
-        (FedVARP(normalise="inverse_probability"), OPTIMUM),
-        (MIFA(), OPTIMUM),
-    ],
+    full_except(
+        [
+            (FedAvg(), weighted(participants_weights())),
+            (FedAvg(normalise="population"), weighted(P)),
+            (FedAU(cutoff=CUTOFF), weighted(1 - (1 - P) ** CUTOFF)),
+            (FedAvg(normalise="inverse_probability"), OPTIMUM),
+            (FedStale(beta=0.5), OPTIMUM),
+            (FedStale(beta=1.0), OPTIMUM),
+            (FedVARP(), OPTIMUM),
+            (FedVARP(normalise="inverse_probability"), OPTIMUM),
+            (MIFA(), OPTIMUM),
+        ],
+        0,
+        4,
+    ),
     ids=lambda value: getattr(value, "name", None) and repr(value),
 )
 def test_long_run_mean_matches_theory(rule: Rule, point: float) -> None:
     means = np.array([long_run_mean(rule, seed) for seed in range(SEEDS)])
     error = means.std(ddof=1) / np.sqrt(SEEDS)
     assert abs(means.mean() - point) <= 4 * error + 1e-5
-    if point != OPTIMUM:  # and the prediction is not the optimum in disguise
+    if point != OPTIMUM:  # The bias must be measurable.
         assert abs(means.mean() - OPTIMUM) > 10 * error

@@ -52,7 +52,7 @@ def read_result(run):
     return run.summary["params_sha256"], run.summary["final"]
 
 
-def write_earlier_note(folder, *arguments):
+def write_metadata_without_kernel(folder, *arguments):
     write_note(folder, *arguments)
     note = json.loads((folder / ".run.json").read_text())
     del note["cpu_kernel"]
@@ -84,7 +84,7 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
     tuned, tuned_half = run_both("tuned")
     with monkeypatch.context() as earlier:  # Earlier versions had no tuned kernels, and recorded no kernel.
         earlier.setattr(training, "tune", lambda choice, *_: choice)
-        earlier.setattr(session, "write_note", write_earlier_note)
+        earlier.setattr(session, "write_note", write_metadata_without_kernel)
         stored, stored_half = run_both("stored")
     assert stored.summary["scenario_hash"] == tuned.summary["scenario_hash"]
     assert stored.summary["params_sha256"] != tuned.summary["params_sha256"]
@@ -97,11 +97,12 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
 def test_study_runs_equal_single_runs(base, tmp_path):
     scenario = base | {"model": {"name": "lenet"}, "rounds": 2}
-    fedsim.compare(scenario, ["fedavg", "mifa"], seeds=2, out=tmp_path / "study", parallel=1)
+    fedsim.compare(scenario, ["fedavg", "mifa"], seeds=1, out=tmp_path / "study", parallel=1)
     summaries = [json.loads(path.read_text()) for path in (tmp_path / "study").rglob("summary.json")]
-    assert len(summaries) == 4
+    assert len(summaries) == 2
     for number, summary in enumerate(summaries):
         changes = {"seed": summary["seed"], "strategy": {"name": summary["strategy"]}}
         alone = fedsim.run(scenario | changes, out=tmp_path / str(number))

@@ -16,7 +16,7 @@ from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 
 SCENARIO: dict[str, Any] = {
-    "name": "told",
+    "name": "reported",
     "seed": 3,
     "rounds": 4,
     "data": {"dataset": "quadratic", "centers": [[0.0], [2.0], [6.0]]},
@@ -31,7 +31,7 @@ SCENARIO: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class Mean:
-    """A mean of something else."""
+    """A state whose field `mean` is not the mean of the stored updates."""
 
     mean: Vector
     estimator: float
@@ -39,8 +39,8 @@ class Mean:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Homonyms(Rule):
-    """A rule with memories whose words mean other things than those of the rules that ship."""
+class MisleadingNames(Rule):
+    """A rule whose `mean` and `cutoff` mean something else than in the built-in rules."""
 
     remembers: ClassVar[bool] = True
     name: Literal["homonyms"] = "homonyms"
@@ -58,8 +58,8 @@ class Homonyms(Rule):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Talkative(Homonyms):
-    """A rule that tells a metric, an estimate and something of its own per client."""
+class WithDiagnostics(MisleadingNames):
+    """A rule that reports a metric, estimated weights, and a per-client vector of its own."""
 
     def diagnostics(self, state: Mean, cohort: Cohort) -> Diagnostics:
         vectors = {"weight": np.array([1.0, 2.0, 3.0]), "trust": np.arange(3.0) + cohort.round}
@@ -75,32 +75,32 @@ def columns(run: Run) -> list[str]:
 
 
 def test_state_field_named_mean_adds_no_drift_metric(tmp_path: Path) -> None:
-    run = run_with(Homonyms(), tmp_path / "run")
+    run = run_with(MisleadingNames(), tmp_path / "run")
     assert "memory_drift" not in columns(run)
     assert run.rounds.query("metric == 'memory_drift'").empty
 
 
 def test_option_named_cutoff_adds_no_weight_metrics(tmp_path: Path) -> None:
-    run = run_with(Homonyms(), tmp_path / "run")
+    run = run_with(MisleadingNames(), tmp_path / "run")
     assert {"num_cutoffs", "weight_bias", "weight_variance"}.isdisjoint(columns(run))
 
 
 def test_diagnostic_value_becomes_csv_column(tmp_path: Path) -> None:
-    run = run_with(Talkative(), tmp_path / "run")
-    told = run.rounds.query("metric == 'num_cutoffs'")
+    run = run_with(WithDiagnostics(), tmp_path / "run")
+    reported = run.rounds.query("metric == 'num_cutoffs'")
     sizes = run.rounds.query("metric == 'cohort_size'")
-    assert told["value"].tolist() == sizes["value"].tolist()
+    assert reported["value"].tolist() == sizes["value"].tolist()
     assert "num_cutoffs" in columns(run)
 
 
 def test_estimated_weights_are_compared_with_true_probabilities(tmp_path: Path) -> None:
-    run = run_with(Talkative(), tmp_path / "run")
-    told = run.rounds.query("metric == 'weight_bias'")["value"]
-    np.testing.assert_allclose(told, 0.7 * 2.0 - 1.0)
+    run = run_with(WithDiagnostics(), tmp_path / "run")
+    reported = run.rounds.query("metric == 'weight_bias'")["value"]
+    np.testing.assert_allclose(reported, 0.7 * 2.0 - 1.0)
 
 
 def test_diagnostic_vector_is_reported_in_evaluated_rounds(tmp_path: Path) -> None:
-    run = run_with(Talkative(), tmp_path / "run")
+    run = run_with(WithDiagnostics(), tmp_path / "run")
     with Store(run.summary["store"]) as store:
         found = store.vectors(run.id, "trust")
     assert {round: vector.tolist() for round, vector in found.items()} == {2: [2.0, 3.0, 4.0], 4: [4.0, 5.0, 6.0]}

@@ -12,9 +12,10 @@ import pytest
 import fedsim
 from fedsim import strategies
 from fedsim.core import Rule
+from tests.engine.matrix import full_except
 
 # An odd number of unequal clients, with crashes, lost messages and some empty rounds.
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "bits",
     "seed": 3,
     "rounds": 6,
@@ -28,7 +29,7 @@ WORLD: dict[str, Any] = {
 }
 LANES = {"client": {"local_steps": 3, "batch_size": 8, "lr": 0.1, "lane": 4}}
 SINGLE = {"client": {"local_steps": 3, "batch_size": 8, "lr": 0.1, "lane": 1}}
-LARGE = {"model": {"name": "mlp", "hidden": [512]}, "rounds": 3}  # too large to travel inside the call
+LARGE = {"model": {"name": "mlp", "hidden": [512]}, "rounds": 3}  # This model is sent through shared memory.
 EVERYBODY = {"client": {"local_steps": 1, "batch_size": 8, "lr": 0.1}, "participation": {"kind": "full"}}
 CASES: dict[str, dict[str, Any]] = {
     **{name: {"strategy": {"name": name}} for name, kind in strategies.catalogue().items() if issubclass(kind, Rule)},
@@ -47,11 +48,13 @@ CASES: dict[str, dict[str, Any]] = {
 }
 HOSTS = {"fedavg": (1, 2, 3), "fedstale": (1, 2, 3)}
 """The numbers of hosts for a case. The other cases run on three hosts, which is the most uneven split."""
+ON_PROCESSES = ("fedavg", "fedexp", "fedawe", "scaffnew", "stale-dyn", "mime", "large-model")
+"""These cases cover sums, dot products, models kept by clients, local rounds, stored vectors and shared memory."""
 ON_RAY = ("stale-dyn",)
 """This case sends every kind of data: sums, quantized stored updates and the state of a correction."""
 
 
-def _bits(summary: Any) -> tuple[Any, ...]:
+def _read_results(summary: Any) -> tuple[Any, ...]:
     return (
         summary["params_sha256"],
         summary["schedule_hash"],
@@ -66,58 +69,54 @@ def serial(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[An
     """Return a function that gives the serial result of a case."""
 
     @cache
-    def bits(case: str) -> tuple[Any, ...]:
+    def run_serially(case: str) -> tuple[Any, ...]:
         out = tmp_path_factory.mktemp("serial") / "run"
-        run = fedsim.run(WORLD | CASES[case] | {"engine": {"kind": "serial"}}, out=out)
+        run = fedsim.run(SCENARIO | CASES[case] | {"engine": {"kind": "serial"}}, out=out)
         assert len((out / "rounds.csv").read_text().splitlines()) == 1 + run.summary["rounds"]
-        return _bits(run.summary)
+        return _read_results(run.summary)
 
-    return bits
+    return run_serially
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", full_except(CASES, *ON_PROCESSES))
 def test_worker_processes_equal_serial(case: str, serial: Any, tmp_path: Path) -> None:
     for hosts in HOSTS.get(case, (3,)):
         engine = {"kind": "processes", "hosts": hosts}
-        run = fedsim.run(WORLD | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")
+        run = fedsim.run(SCENARIO | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")
         assert len(run.summary["engine"]["hosts"]) == hosts
-        assert _bits(run.summary) == serial(case)
+        assert _read_results(run.summary) == serial(case)
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize(
-    "case", [case if case in ON_RAY else pytest.param(case, marks=pytest.mark.full) for case in CASES]
-)
-def test_ray_hosts_equal_serial(
-    case: str, serial: Any, cluster: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("case", full_except(CASES, *ON_RAY))
+def test_ray_hosts_equal_serial(case: str, serial: Any, cluster: str, tmp_path: Path) -> None:
     for hosts in (1, 3) if case == "fedstale" else (3,):
         engine = {"kind": "ray", "hosts": hosts, "address": cluster}
-        run = fedsim.run(WORLD | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")
+        run = fedsim.run(SCENARIO | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")
         assert len(run.summary["engine"]["hosts"]) == hosts
-        assert _bits(run.summary) == serial(case)
+        assert _read_results(run.summary) == serial(case)
 
 
 def test_results_are_repeatable_and_independent_of_evaluation_interval(tmp_path: Path) -> None:
-    scenario = WORLD | {"strategy": {"name": "fedstale"}}
+    scenario = SCENARIO | {"strategy": {"name": "fedstale"}}
     first, second, rarely = (
         fedsim.run(scenario, out=tmp_path / f"{number}", evaluate__every=every)
         for number, every in enumerate((3, 3, 100))
     )
-    assert _bits(first.summary) == _bits(second.summary) == _bits(rarely.summary)
+    assert _read_results(first.summary) == _read_results(second.summary) == _read_results(rarely.summary)
     assert rarely.rounds.query("metric == 'test_loss'")["round"].tolist() == [0, 6]
 
 
 def test_different_seed_gives_different_results(tmp_path: Path) -> None:
-    one, two = (fedsim.run(WORLD, out=tmp_path / str(seed), seed=seed) for seed in (1, 2))
+    one, two = (fedsim.run(SCENARIO, out=tmp_path / str(seed), seed=seed) for seed in (1, 2))
     for key in ("params_sha256", "schedule_hash", "scenario_hash"):
         assert one.summary[key] != two.summary[key]
 
 
 def test_more_rounds_keep_scenario_hash_and_earlier_rounds(tmp_path: Path) -> None:
-    short, long = (fedsim.run(WORLD, out=tmp_path / str(rounds), rounds=rounds) for rounds in (3, 6))
+    short, long = (fedsim.run(SCENARIO, out=tmp_path / str(rounds), rounds=rounds) for rounds in (3, 6))
     assert short.summary["scenario_hash"] == long.summary["scenario_hash"]
     losses = [run.rounds.query("metric == 'train_loss'").set_index("round")["value"] for run in (short, long)]
     assert losses[0].to_dict() == losses[1].loc[:3].to_dict()

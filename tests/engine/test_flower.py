@@ -14,7 +14,7 @@ from fedsim.clients.memory import Memory
 from fedsim.core import ScenarioError
 from tests import commands
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "flower",
     "seed": 3,
     "rounds": 5,
@@ -29,7 +29,7 @@ FLOWER = {"kind": "flower"}
 
 
 def _run(scenario: dict[str, Any], out: Path) -> Any:
-    """Run as the command line does, in a process of its own: what Ray leaves open there is none of our warnings."""
+    """Run a scenario in a separate process, so that the files that Ray leaves open cause no warnings here."""
     out.with_suffix(".json").write_text(json.dumps(scenario))
     return _fedsim("run", out.with_suffix(".json"), "--out", out)
 
@@ -39,11 +39,11 @@ def assert_same(one: Any, other: Any) -> None:
         assert one[key] == other[key], key
 
 
-def _fedsim(*words: Any) -> Any:
-    done = commands.fedsim(*words)
+def _fedsim(*arguments: Any) -> Any:
+    done = commands.fedsim(*arguments)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
-    folder = Path(words[-1] if words[0] == "run" else words[1])
+    folder = Path(arguments[-1] if arguments[0] == "run" else arguments[1])
     return json.loads((folder / "summary.json").read_text())
 
 
@@ -51,7 +51,7 @@ def _fedsim(*words: Any) -> Any:
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["fedavg", "fedvarp", "fedstale", "fedau", "mifa"])
 def test_flower_engine_equals_serial(name: str, tmp_path: Path) -> None:
-    scenario = WORLD | {"strategy": {"name": name}}
+    scenario = SCENARIO | {"strategy": {"name": name}}
     serial = fedsim.run(scenario, out=tmp_path / "serial").summary
     flower = _run(scenario | {"engine": FLOWER}, tmp_path / "flower")
     assert flower["engine"]["kind"] == "flower"
@@ -63,8 +63,8 @@ def test_flower_engine_equals_serial(name: str, tmp_path: Path) -> None:
 def test_flower_engine_resumes_with_stored_updates(
     tmp_path: Path,
 ) -> None:
-    coded = {"codec": "qsgd", "feedback": "ef21"}  # of which clients remember something, too
-    scenario = WORLD | {"strategy": {"name": "fedstale"}, "uplink": coded}
+    coded = {"codec": "qsgd", "feedback": "ef21"}  # EF21 adds per-client state of its own.
+    scenario = SCENARIO | {"strategy": {"name": "fedstale"}, "uplink": coded}
     scenario |= {"checkpoint": {"every": 2}, "evaluate": {"every": 2}}
     whole = fedsim.run(scenario, out=tmp_path / "whole", rounds=7).summary
     _run(scenario | {"engine": FLOWER, "rounds": 4}, tmp_path / "run")
@@ -75,16 +75,16 @@ def test_flower_engine_resumes_with_stored_updates(
 
 
 @pytest.mark.parametrize(
-    ("extra", "said"),
+    ("extra", "pattern"),
     [
-        ({"strategy": {"name": "gossip"}}, "engine.kind: Flower's engine sends models"),
+        ({"strategy": {"name": "gossip"}}, "engine.kind: "),
         ({"probe": {"every": 1}}, "probe: "),
         ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],
 )
-def test_unsupported_features_are_rejected_on_flower_engine(extra: Any, said: str, tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=said):
-        fedsim.run({**WORLD, "strategy": {"name": "fedstale"}, "engine": FLOWER, **extra}, out=tmp_path / "run")
+def test_unsupported_features_are_rejected_on_flower_engine(extra: Any, pattern: str, tmp_path: Path) -> None:
+    with pytest.raises(ScenarioError, match=pattern):
+        fedsim.run({**SCENARIO, "strategy": {"name": "fedstale"}, "engine": FLOWER, **extra}, out=tmp_path / "run")
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])

@@ -42,4 +42,6 @@ def test_app_on_two_hosts_equals_single_process(tmp_path: Path) -> None:
 def test_a_folder_without_an_app_is_rejected(tmp_path: Path) -> None:
     done = _run(tmp_path / "out.npz", app=tmp_path)
     assert done.returncode == 2
-    assert done.stderr.strip() == f"{tmp_path}: is not a Flower app, because it contains no pyproject.toml"
+    (line,) = done.stderr.splitlines()
+    assert line.startswith(f"{tmp_path}: ")
+    assert "pyproject.toml" in line

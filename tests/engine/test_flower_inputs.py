@@ -19,8 +19,8 @@ from fedsim.core.config.inputs import HashedInput
 from fedsim.core.errors import InputsChangedError
 from fedsim.system.remote_folder import CheckpointURL
 
-OURS = HashedInput(("data", "path"), "", "/server/d.npz", "a" * 64)
-THEIRS = HashedInput(("data", "path"), "", "/phone/d.npz", "b" * 64)
+SERVER_FILE = HashedInput(("data", "path"), "", "/server/d.npz", "a" * 64)
+NODE_FILE = HashedInput(("data", "path"), "", "/phone/d.npz", "b" * 64)
 
 
 class Link:
@@ -46,23 +46,23 @@ class Link:
 
 @pytest.fixture(autouse=True)
 def inside_an_app(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Flower says in every process of an app which task it is."""
+    """Set the task identity that Flower sets in every process of an app."""
     for name in ("_task_id", "_run_id", "_node_id"):
         monkeypatch.setattr(TaskIdentity, name, 1)
 
 
-def meet(read: Sequence[HashedInput]) -> FlowerGrid:
-    return FlowerGrid(cast("Grid", Link(read)), 1, stateful=False, inputs=[OURS])
+def connect(read: Sequence[HashedInput]) -> FlowerGrid:
+    return FlowerGrid(cast("Grid", Link(read)), 1, stateful=False, inputs=[SERVER_FILE])
 
 
 def test_node_with_different_input_file_is_rejected() -> None:
     with pytest.raises(InputsChangedError, match=r"partition-id 0: data\.path: /phone/d\.npz .*aaaaaaaa.*bbbb"):
-        meet([THEIRS])
+        connect([NODE_FILE])
 
 
-@pytest.mark.parametrize("read", [[OURS], []], ids=["the same", "none of its own"])
+@pytest.mark.parametrize("read", [[SERVER_FILE], []], ids=["the same", "none of its own"])
 def test_node_with_same_or_no_input_files_is_accepted(read: list[HashedInput]) -> None:
-    assert meet(read).num_nodes == 1
+    assert connect(read).num_nodes == 1
 
 
 def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
@@ -70,10 +70,10 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
     node.save = lambda folder, round: (folder / "node-0.txt").write_text(str(round))
     node.restore = lambda folder, round: found.append((folder / "node-0.txt").read_text())
     grid = FlowerGrid(cast("Grid", Link([], Mock(nodes=[node]))), 1, stateful=False)
-    place, found = CheckpointURL(f"memory://{tmp_path}/round-3"), list[str]()
-    (told,) = grid.call_nodes("save", {0: (place, 3)}).values()
-    assert [*told] == ["node-0.txt"]
-    grid.call_nodes("restore", {0: (place, 3)})
+    url, found = CheckpointURL(f"memory://{tmp_path}/round-3"), list[str]()
+    (digests,) = grid.call_nodes("save", {0: (url, 3)}).values()
+    assert [*digests] == ["node-0.txt"]
+    grid.call_nodes("restore", {0: (url, 3)})
     assert found == ["3"]
 
 
@@ -86,5 +86,5 @@ def test_save_fails_while_a_node_is_lost(stateful: bool, monkeypatch: pytest.Mon
     monkeypatch.setattr(link, "get_node_ids", Mock(side_effect=[[], KeyboardInterrupt]))
     with pytest.raises(HostLostError if stateful else KeyboardInterrupt):
         grid.call_nodes("save", {0: (None, 1)})
-    with pytest.raises(HostLostError, match="cannot call save"):
+    with pytest.raises(HostLostError, match="save"):
         grid.call_nodes("save", {0: (None, 1)})

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine.apps import flowers, ours, results, write
+from tests.engine.apps import read_results, run_with_fedsim, run_with_flower, write
 
 pytestmark = pytest.mark.slow
 
@@ -47,10 +47,10 @@ def main(grid, context):
 METADATA = """
 @client.query("metadata")
 def describe(msg, context):
-    told = msg.metadata
-    seen = {"ttl": told.ttl, "id": told.message_id != "", "group": told.group_id, "from": told.src_node_id,
-        "node": told.dst_node_id == context.node_id, "run": told.run_id == context.run_id,
-        "sent": told.created_at > 0, "type": told.message_type}
+    meta = msg.metadata
+    seen = {"ttl": meta.ttl, "id": meta.message_id != "", "group": meta.group_id, "from": meta.src_node_id,
+        "node": meta.dst_node_id == context.node_id, "run": meta.run_id == context.run_id,
+        "sent": meta.created_at > 0, "type": meta.message_type}
     return Message(RecordDict({"m": ConfigRecord(seen)}), reply_to=msg)
 
 def metadata(grid, ids):
@@ -115,18 +115,18 @@ def main(grid, context):
     ask(grid, ids, "train")  # wait for all workers to start
     queries = [Message(RecordDict(), dst_node_id=n, message_type="query", group_id="first") for n in ids]
     pushed = list(grid.push_messages(queries))
-    came, replies = [], list(grid.pull_messages(pushed))
+    arrived, replies = [], list(grid.pull_messages(pushed))
     print("RESULT poll", len(replies) < len(ids))
     while True:
-        came += [reply.content["m"]["who"] for reply in replies]
+        arrived += [reply.content["m"]["who"] for reply in replies]
         pushed = [sent for sent in pushed if sent not in {reply.metadata.reply_to_message_id for reply in replies}]
         if not pushed:
             break
-        if len(came) >= REPLIES_BEFORE_CLIENT_0:
+        if len(arrived) >= REPLIES_BEFORE_CLIENT_0:
             Path(__file__).with_name("first").touch()
         time.sleep(0.05)
         replies = list(grid.pull_messages(pushed))
-    print("RESULT last", came[-1], sorted(came))
+    print("RESULT last", arrived[-1], sorted(arrived))
     began = time.time()
     print("RESULT in time", sorted(reply.content["m"]["who"] for reply in ask(grid, ids, timeout=3.0, group_id="next")))
     print("RESULT waited", time.time() - began > 2.5)
@@ -161,10 +161,10 @@ def main(grid, context):
     DefaultWorkflow(fit_workflow=SecAggPlusWorkflow(num_shares=3, reconstruction_threshold=2))(grid, legacy)
     print("RESULT", [np.round(model, 1).tolist() for model in seen])
 """
-SEEN = {"alias": ALIAS, "metadata and errors": METADATA + ERRORS, "secure aggregation": SECURE}
+APPS = {"alias": ALIAS, "metadata and errors": METADATA + ERRORS, "secure aggregation": SECURE}
 
 
-HERE_AND_THERE = pytest.mark.parametrize(
+WITH_AND_WITHOUT_HOSTS = pytest.mark.parametrize(
     "options",
     [(), pytest.param(("--hosts", "2"), marks=[pytest.mark.ray, pytest.mark.full])],
     ids=["one", "hosts"],
@@ -172,7 +172,7 @@ HERE_AND_THERE = pytest.mark.parametrize(
 
 
 @pytest.fixture
-def short() -> Iterator[Path]:
+def ray_folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="fl-", dir="/tmp") as folder:  # a socket's path has at most 107 bytes
         yield Path(folder)
 
@@ -182,41 +182,43 @@ def short() -> Iterator[Path]:
     "body",
     [
         pytest.param(body, id=name, marks=pytest.mark.full if name in ("alias", "secure aggregation") else ())
-        for name, body in SEEN.items()
+        for name, body in APPS.items()
     ],
 )
-def test_app_behaves_as_in_flower_simulation(body: str, tmp_path: Path, short: Path) -> None:
+def test_app_behaves_as_in_flower_simulation(body: str, tmp_path: Path, ray_folder: Path) -> None:
     app = write(tmp_path, body)
-    under_flower = results(flowers(app, short))
+    under_flower = read_results(run_with_flower(app, ray_folder))
     assert under_flower
-    assert results(ours(app)) == under_flower
-    assert results(ours(app, "--hosts", "2")) == under_flower
+    assert read_results(run_with_fedsim(app)) == under_flower
+    assert read_results(run_with_fedsim(app, "--hosts", "2")) == under_flower
 
 
 @pytest.mark.ray
 @pytest.mark.full
 def test_slow_client_does_not_block_others_on_two_hosts(tmp_path: Path) -> None:
-    told = results(ours(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 3{SLOW_CLIENT}"), "--hosts", "2"))
-    assert told == ["poll True", "last 0 [0, 1, 2, 3]", "in time [1, 2, 3]", "waited True", "expired [3]"]
+    reported = read_results(
+        run_with_fedsim(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 3{SLOW_CLIENT}"), "--hosts", "2")
+    )
+    assert reported == ["poll True", "last 0 [0, 1, 2, 3]", "in time [1, 2, 3]", "waited True", "expired [3]"]
 
 
 @pytest.mark.slow
 def test_push_returns_immediately_and_timeouts_apply(tmp_path: Path) -> None:
-    told = results(ours(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 0{SLOW_CLIENT}")))
-    assert told[0] == "poll True"
-    assert told[3:] == ["waited True", "expired [3]"]
+    reported = read_results(run_with_fedsim(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 0{SLOW_CLIENT}")))
+    assert reported[0] == "poll True"
+    assert reported[3:] == ["waited True", "expired [3]"]
 
 
-@HERE_AND_THERE
+@WITH_AND_WITHOUT_HOSTS
 def test_messages_and_replies_are_copies(options: tuple[str, ...], tmp_path: Path) -> None:
-    assert results(ours(write(tmp_path, ALIAS), *options)) == ["[1.] {'lr': 0.5}", "1.0"]
+    assert read_results(run_with_fedsim(write(tmp_path, ALIAS), *options)) == ["[1.] {'lr': 0.5}", "1.0"]
 
 
-@HERE_AND_THERE
+@WITH_AND_WITHOUT_HOSTS
 def test_server_edits_to_reply_do_not_reach_client(options: tuple[str, ...], tmp_path: Path) -> None:
-    # under Flower's simulation it does, because reply and context return in one parcel; between machines it does not
-    assert results(ours(write(tmp_path, EDITS), *options)) == ["[1.0, 1.0, 1.0, 1.0]"]
+    # Between real machines they never do. Flower's simulation differs: it pickles reply and context together.
+    assert read_results(run_with_fedsim(write(tmp_path, EDITS), *options)) == ["[1.0, 1.0, 1.0, 1.0]"]
 
 
 def test_secure_aggregation_gives_mean_model(tmp_path: Path) -> None:
-    assert results(ours(write(tmp_path, SECURE))) == ["[[0.0, 0.0], [1.5, 1.5], [3.0, 3.0]]"]
+    assert read_results(run_with_fedsim(write(tmp_path, SECURE))) == ["[[0.0, 0.0], [1.5, 1.5], [3.0, 3.0]]"]

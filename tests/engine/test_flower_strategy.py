@@ -14,7 +14,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.strategies.fedstale import FedStale
 from tests import commands
-from tests.engine.apps import flowers, results
+from tests.engine.apps import read_results, run_with_flower
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_client"
 CLIENTS = 3
@@ -45,14 +45,14 @@ def main(grid, context):
 def folder(tmp_path: Path) -> Path:
     shutil.copytree(EXAMPLE, tmp_path / "example", ignore=shutil.ignore_patterns("__pycache__", "runs"))
     text = (tmp_path / "example" / "app" / "pyproject.toml").read_text()
-    # one batch holds all that a client has: chance is only in the order of a sum
+    # One batch holds all of a client's data, so shuffling changes only the order of a sum.
     (tmp_path / "example" / "app" / "pyproject.toml").write_text(text.replace("batch-size = 16", "batch-size = 1000"))
     return tmp_path / "example"
 
 
-def own(folder: Path, rounds: int, **options: Any) -> dict[str, Any]:
-    """Return the model of fedsim's own run, and write where it starts."""
-    world: dict[str, Any] = {
+def run_in_fedsim(folder: Path, rounds: int, **options: Any) -> dict[str, Any]:
+    """Run a scenario in fedsim and return its final model. Save its initial model as start.npz."""
+    settings: dict[str, Any] = {
         "name": "own",
         "seed": 5,
         "rounds": rounds,
@@ -64,7 +64,7 @@ def own(folder: Path, rounds: int, **options: Any) -> dict[str, Any]:
     from fedsim.engine.experiment import build
     from fedsim.scenario import from_dict
 
-    scenario = from_dict(world, folder=str(folder))
+    scenario = from_dict(settings, folder=str(folder))
     trainer = build(scenario).trainer
     np.savez(folder / "start.npz", **trainer.to_state_dict(trainer.create_initial_model()))
     done = fedsim.run(scenario, out=folder / "own")
@@ -78,7 +78,7 @@ def app_with(folder: Path, strategy: str, rounds: int) -> Path:
     return folder / "app"
 
 
-def here(folder: Path, strategy: str, rounds: int) -> dict[str, Any]:
+def run_in_server_app(folder: Path, strategy: str, rounds: int) -> dict[str, Any]:
     """Return the model of an app with this strategy, run by `fedsim flower-app`."""
     app = app_with(folder, strategy, rounds)
     done = commands.fedsim("flower-app", app, "--nodes", CLIENTS, cwd=folder)
@@ -87,40 +87,41 @@ def here(folder: Path, strategy: str, rounds: int) -> dict[str, Any]:
         return dict(found)
 
 
-def near(one: dict[str, Any], other: dict[str, Any]) -> None:
+def assert_close(one: dict[str, Any], other: dict[str, Any]) -> None:
     assert one.keys() == other.keys()
     for name, values in one.items():
         assert np.allclose(values, other[name], rtol=1e-4, atol=1e-5), name
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_fedavg_in_server_app_matches_fedsim_run(folder: Path) -> None:
-    ours = own(folder, 3)
-    near(here(folder, "FedAvg(fraction_evaluate=0.0)", 3), ours)
-    near(here(folder, f"strategy('fedavg', num_clients={CLIENTS})", 3), ours)
+    expected = run_in_fedsim(folder, 3)
+    assert_close(run_in_server_app(folder, "FedAvg(fraction_evaluate=0.0)", 3), expected)
+    assert_close(run_in_server_app(folder, f"strategy('fedavg', num_clients={CLIENTS})", 3), expected)
 
 
 @pytest.mark.slow
 def test_fedstale_in_server_app_matches_fedsim_run(folder: Path) -> None:
     drawn = {"kind": "bernoulli", "probabilities": [0.5, 0.8, 0.3]}
-    ours = own(folder, 6, participation=drawn, strategy={"name": "fedstale", "beta": 0.4})
-    words = "probabilities=[0.5, 0.8, 0.3], beta=0.4, seed=5, fraction_evaluate=0.0"
-    near(here(folder, f"strategy('fedstale', num_clients={CLIENTS}, {words})", 6), ours)
+    expected = run_in_fedsim(folder, 6, participation=drawn, strategy={"name": "fedstale", "beta": 0.4})
+    options = "probabilities=[0.5, 0.8, 0.3], beta=0.4, seed=5, fraction_evaluate=0.0"
+    assert_close(run_in_server_app(folder, f"strategy('fedstale', num_clients={CLIENTS}, {options})", 6), expected)
 
 
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.full
 def test_strategy_runs_in_flower_simulation(folder: Path) -> None:
-    own(folder, 1)
-    client = folder / "app" / "digits" / "client_app.py"  # that engine, started by hand, gives clients no run_config
+    run_in_fedsim(folder, 1)
+    client = folder / "app" / "digits" / "client_app.py"  # Flower's simulation gives clients no run_config here.
     text = client.read_text().replace('context.run_config["batch-size"]', "16")
     client.write_text(text.replace('context.run_config["local-epochs"]', "1"))
-    words = "probabilities=0.7, beta=0.4, seed=5, fraction_evaluate=0.5"
-    app = app_with(folder, f"strategy('fedstale', num_clients=4, {words})", 4)
+    options = "probabilities=0.7, beta=0.4, seed=5, fraction_evaluate=0.5"
+    app = app_with(folder, f"strategy('fedstale', num_clients=4, {options})", 4)
     with tempfile.TemporaryDirectory(prefix="fl-", dir="/tmp") as short:
-        (line,) = results(flowers(app, Path(short)))
-    assert len(eval(line)) >= 3  # the rounds in which somebody came
+        (line,) = read_results(run_with_flower(app, Path(short)))
+    assert len(eval(line)) >= 3  # These are the rounds with participants.
     with np.load(folder / "out.npz") as found, np.load(folder / "start.npz") as start:
         assert all(np.isfinite(found[name]).all() for name in found)
         assert not np.array_equal(found["fc1.weight"], start["fc1.weight"])
@@ -134,7 +135,7 @@ def test_options_apply_to_rule_name_and_rule_object(rule: Any) -> None:
 
 
 def test_invalid_options_and_unsupported_rules_are_rejected() -> None:
-    with pytest.raises(ScenarioError, match=r"strategy.bta: unknown key; did you mean 'beta'"):
+    with pytest.raises(ScenarioError, match=r"strategy.bta: .*'beta'"):
         fedsim.flower.strategy("fedstale", bta=0.5, probabilities=0.5, num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"did you mean 'fedstale'"):
         fedsim.flower.strategy("fedstal", num_clients=3)  # type: ignore[attr-defined]

@@ -16,6 +16,7 @@ from fedsim.cli import main
 from fedsim.engine.run.folder import NOTE
 from fedsim.models.modules.building import build_layout
 from fedsim.models.modules.frozen import frozen_sha256
+from tests.engine.matrix import full_except
 
 NET = """
 import numpy as np
@@ -59,7 +60,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_base(0)
 
 
-@pytest.mark.parametrize("kind", ["parameter", "buffer", "attribute"])
+@pytest.mark.parametrize("kind", full_except(["parameter", "buffer", "attribute"], "buffer"))
 @pytest.mark.slow
 def test_resume_and_verify_detect_changed_frozen_weights(kind: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "s.yaml", "--out", "a", "--quiet", "--set", f"model.kind={kind}"]) == 0
@@ -127,7 +128,7 @@ def test_run_from_older_release_or_other_machine_resumes(
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
 def test_study_does_not_reuse_runs_with_other_frozen_weights(capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["compare", "s.yaml", "--strategies", "fedavg,mifa", "--out", "study"]
+    command = ["compare", "s.yaml", "--strategies", "fedavg,mifa", "--seeds", "1", "--out", "study"]
     assert main(command) == 0
     summaries = {path: path.read_bytes() for path in Path("study").glob("*/summary.json")}
     assert len(summaries) >= 2

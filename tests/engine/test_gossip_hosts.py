@@ -91,18 +91,18 @@ def test_a_lost_host_rolls_the_run_back_to_identical_results(
 ) -> None:
     scenario = {**SCENARIO, "checkpoint": {"every": 2}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
-    struck: list[int] = []
+    killed: list[int] = []
     submit = RayGrid.submit
 
-    def strike(self: Any, batch: Any) -> None:
+    def kill_and_submit(self: Any, batch: Any) -> None:
         kinds = {(message.metadata.group_id, message.metadata.message_type) for message in batch.values()}
-        if ("4", phase) in kinds and not struck:
-            struck.append(victim)
+        if ("4", phase) in kinds and not killed:
+            killed.append(victim)
             ray.kill(self.hosts.actors[victim], no_restart=True)
         submit(self, batch)
 
-    monkeypatch.setattr(RayGrid, "submit", strike)
+    monkeypatch.setattr(RayGrid, "submit", kill_and_submit)
     run = fedsim.run({**scenario, "engine": hosts(2, cluster)}, out=tmp_path / "ray")
-    assert struck
+    assert killed
     assert run.summary["params_sha256"] == serial.summary["params_sha256"]
     assert run.final == serial.final

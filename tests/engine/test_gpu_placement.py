@@ -52,7 +52,7 @@ def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
         (0, {"device": "auto"}, None),
         (2, {"device": "auto"}, GpuPlacement(2, 1, 1, 0)),
         (2, {"hosts": "auto", "gpus_per_host": 0.6}, GpuPlacement(2, 1, 0.6, 0)),
-        (2, {"hosts": 2, "gpus_per_host": 0.5}, GpuPlacement(2, 0.5, 0.5, 1)),  # leaves room for another run, as asked
+        (2, {"hosts": 2, "gpus_per_host": 0.5}, GpuPlacement(2, 0.5, 0.5, 1)),  # One GPU is left to other runs.
     ],
 )
 def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
@@ -80,18 +80,18 @@ def test_outdated_cuda_driver_is_reported(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ("run", "a.yaml"),
         ("compare", "a.yaml", "--strategies", "fedavg,fedstale"),
         ("sweep", "a.yaml", "--set", "sweep={seed: [1, 2]}"),
         ("reproduce", "fedvarp-digits", "--quick"),
     ],
-    ids=lambda words: words[0],
+    ids=lambda arguments: arguments[0],
 )
-def test_cuda_without_a_gpu_exits_with_code_4(words, tmp_path: Path):
+def test_cuda_without_a_gpu_exits_with_code_4(arguments, tmp_path: Path):
     (tmp_path / "a.yaml").write_text(yaml.safe_dump(SCENARIO))
-    done = fedsim(*words, "--device", "cuda", cwd=tmp_path, env={"CUDA_VISIBLE_DEVICES": ""})
+    done = fedsim(*arguments, "--device", "cuda", cwd=tmp_path, env={"CUDA_VISIBLE_DEVICES": ""})
     assert done.returncode == 4
     assert done.stderr.count("engine.device: cuda") == 1
     assert not list(tmp_path.rglob("summary.json"))

@@ -18,8 +18,8 @@ from pathlib import Path
 from fedsim import Work
 
 
-class Telling:
-    """Trains nothing, and says what its process has loaded."""
+class ListsImports:
+    """Trains nothing, and writes the names of the imported packages to a file."""
 
     def __init__(self, folder: str):
         self.folder = folder
@@ -28,40 +28,40 @@ class Telling:
         Path(self.folder, str(os.getpid())).write_text("\\n".join({name.partition(".")[0] for name in sys.modules}))
         return Work(start * 0)
 '''
-DRIVERS = {"pandas", "sqlalchemy", "matplotlib", "sklearn", "scipy", "fastapi"}
-FLOWERS = {"flwr", "grpc", "pydantic", "yaml", "rich"}
+DRIVER_LIBRARIES = {"pandas", "sqlalchemy", "matplotlib", "sklearn", "scipy", "fastapi"}
+FLOWER_LIBRARIES = {"flwr", "grpc", "pydantic", "yaml", "rich"}
 
 
-def _loaded(folder: Path, engine: dict[str, Any]) -> list[set[str]]:
+def _list_host_imports(folder: Path, engine: dict[str, Any]) -> list[set[str]]:
     """Run two nodes on two hosts, and return what each of these had loaded."""
     (folder / "work.py").write_text(WORK)
-    told = folder / "told"
-    told.mkdir()
-    world = {
+    imports = folder / "imports"
+    imports.mkdir()
+    scenario = {
         "name": "loaded",
         "rounds": 1,
         "data": {"dataset": "synthetic", "clients": 4},
         "model": {"name": "linear"},
-        "client": {"local_steps": 1, "work": {"name": f"{folder / 'work.py'}:Telling", "folder": str(told)}},
+        "client": {"local_steps": 1, "work": {"name": f"{folder / 'work.py'}:ListsImports", "folder": str(imports)}},
         "engine": engine | {"nodes": 2, "hosts": 2},
     }
-    fedsim.run(world, out=folder / "run")
-    return [set(path.read_text().split("\n")) for path in told.iterdir()]
+    fedsim.run(scenario, out=folder / "run")
+    return [set(path.read_text().split("\n")) for path in imports.iterdir()]
 
 
 @pytest.mark.slow
 def test_host_processes_do_not_import_driver_libraries(tmp_path: Path) -> None:
-    found = _loaded(tmp_path, {"kind": "processes"})
+    found = _list_host_imports(tmp_path, {"kind": "processes"})
     assert len(found) == 2
-    assert all("torch" in one and not one & (DRIVERS | FLOWERS | {"ray"}) for one in found)
+    assert all("torch" in one and not one & (DRIVER_LIBRARIES | FLOWER_LIBRARIES | {"ray"}) for one in found)
 
 
 @pytest.mark.ray
 @pytest.mark.full
 def test_ray_hosts_do_not_import_driver_libraries(cluster: str, tmp_path: Path) -> None:
-    found = _loaded(tmp_path, {"kind": "ray", "address": cluster})
+    found = _list_host_imports(tmp_path, {"kind": "ray", "address": cluster})
     assert len(found) == 2
-    assert all("torch" in one and not one & DRIVERS for one in found)
+    assert all("torch" in one and not one & DRIVER_LIBRARIES for one in found)
 
 
 @pytest.mark.slow

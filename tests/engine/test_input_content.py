@@ -26,6 +26,7 @@ from fedsim.study.compare import compare
 from fedsim.study.sweep import sweep
 from fedsim.study.verify import verify
 from fedsim.system.signals import Stopped
+from tests.engine.matrix import full_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -41,7 +42,7 @@ SMALL: dict[str, Any] = {
 TRACED = {**SMALL, "participation": {"kind": "trace", "file": "t.csv", "round_s": 1}}
 
 
-def put(folder: Path, version: int) -> None:
+def write_inputs(folder: Path, version: int) -> None:
     """Write both input files in one of two versions."""
     x = np.random.default_rng(0).normal(size=(60, 3))
     y = (x[:, 0] > 0).astype(int)
@@ -50,7 +51,7 @@ def put(folder: Path, version: int) -> None:
     (folder / "t.csv").write_text("client,start_s,end_s\n" + rows)
 
 
-class Told(Sink):
+class NoticeSink(Sink):
     """Keeps the notices of a run."""
 
     def __init__(self) -> None:
@@ -61,46 +62,44 @@ class Told(Sink):
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with input files and a scenario, in which commands run."""
-    put(tmp_path, 0)
+    write_inputs(tmp_path, 0)
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(SMALL))
     (tmp_path / "traced.yaml").write_text(yaml.safe_dump(TRACED))
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def digest(scenario: Any, place: int = 0) -> str:
-    return str(scenario.summary["inputs"][place]["sha256"])
+def digest(scenario: Any, index: int = 0) -> str:
+    return str(scenario.summary["inputs"][index]["sha256"])
 
 
-def test_summary_lists_input_files(place: Path) -> None:
+def test_summary_lists_input_files(folder: Path) -> None:
     run = fedsim.run("traced.yaml", out="run")
     listed = run.summary["inputs"]
     assert [(one["key"], one["path"]) for one in listed] == [
-        ("data.path", str(place / "d.npz")),
-        ("participation.file", str(place / "t.csv")),
+        ("data.path", str(folder / "d.npz")),
+        ("participation.file", str(folder / "t.csv")),
     ]
-    assert f"# input data.path: {place}/d.npz: sha256 {digest(run)}" in (run.folder / "scenario.yaml").read_text()
+    assert f"# input data.path: {folder}/d.npz: sha256 {digest(run)}" in (run.folder / "scenario.yaml").read_text()
 
 
 @pytest.mark.parametrize("more", [[], ["--rounds", "8"]])
-def test_resume_rejects_changed_data_file(
-    place: Path, more: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_resume_rejects_changed_data_file(folder: Path, more: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     run = fedsim.run("s.yaml", out="run")
     before = (run.folder / "summary.json").read_bytes()
-    put(place, 1)
+    write_inputs(folder, 1)
     now = read_inputs(from_dict(SMALL))[0].sha256
     assert main(["resume", "run", *more]) == 2
     error = capsys.readouterr().err
-    assert error.startswith(f"run: data.path: {place}/d.npz: sha256 was {digest(run)[:8]}, is {now[:8]}; ")
+    assert error.startswith(f"run: data.path: {folder}/d.npz: sha256 was {digest(run)[:8]}, is {now[:8]}; ")
     assert (run.folder / "summary.json").read_bytes() == before
 
 
-def test_resume_names_all_changed_input_files(place: Path) -> None:
+def test_resume_names_all_changed_input_files(folder: Path) -> None:
     execute_until_interrupted("traced.yaml")
-    put(place, 1)
+    write_inputs(folder, 1)
     with pytest.raises(InputsChangedError, match=r"d\.npz: sha256 was \w{8}, is \w{8}.*\n.*t\.csv: sha256 was"):
         resume("run")
 
@@ -114,113 +113,113 @@ def execute_until_interrupted(file: str) -> None:
         execute(fedsim.api.read(file, {}), out="run", at=at)
 
 
-def test_changed_trace_that_became_invalid_is_reported_as_changed(place: Path) -> None:
+def test_changed_trace_that_became_invalid_is_reported_as_changed(folder: Path) -> None:
     fedsim.run("traced.yaml", out="run")
-    (place / "t.csv").write_text("client,start_s,end_s\n99,0,6\n")
+    (folder / "t.csv").write_text("client,start_s,end_s\n99,0,6\n")
     with pytest.raises(InputsChangedError, match=r"t\.csv: sha256 was"):
         resume("run")
 
 
-def test_resume_accepts_touched_or_moved_files(place: Path) -> None:
+def test_resume_accepts_touched_or_moved_files(folder: Path) -> None:
     execute_until_interrupted("traced.yaml")
-    (place / "new").mkdir()
-    (place / "d.npz").rename(place / "new" / "data.npz")
-    (place / "t.csv").write_bytes((place / "t.csv").read_bytes())
-    saved = place / "run" / "scenario.yaml"
+    (folder / "new").mkdir()
+    (folder / "d.npz").rename(folder / "new" / "data.npz")
+    (folder / "t.csv").write_bytes((folder / "t.csv").read_bytes())
+    saved = folder / "run" / "scenario.yaml"
     saved.write_text(saved.read_text().replace("path: d.npz", "path: new/data.npz"))
     whole = fedsim.run(from_dict({**TRACED, "data": {**SMALL["data"], "path": "new/data.npz"}}), out="whole")
     assert resume("run").summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_run_of_release_0_1_resumes_with_one_warning(place: Path) -> None:
+def test_run_of_release_0_1_resumes_with_one_warning(folder: Path) -> None:
     execute_until_interrupted("s.yaml")
     by_name, by_content = (scenario_hash(from_dict(SMALL), inputs) for inputs in ((), None))
-    note = json.loads((place / "run" / ".run.json").read_text())
-    (place / "run" / ".run.json").write_text(json.dumps({"run": note["run"], "scenario": note["scenario"]}))
-    for manifest in (place / "run").glob("checkpoints/*/manifest.json"):
+    note = json.loads((folder / "run" / ".run.json").read_text())
+    (folder / "run" / ".run.json").write_text(json.dumps({"run": note["run"], "scenario": note["scenario"]}))
+    for manifest in (folder / "run").glob("checkpoints/*/manifest.json"):
         manifest.write_text(manifest.read_text().replace(by_content, by_name))
-    told = Told()
-    done = resume("run", sinks=[told])
-    (notice,) = told.notices
-    assert notice.text.startswith(f"data.path: {place}/d.npz: not hashed")
+    sink = NoticeSink()
+    done = resume("run", sinks=[sink])
+    (notice,) = sink.notices
+    assert notice.text.startswith(f"data.path: {folder}/d.npz: not hashed")
     assert done.summary["scenario_hash"] == by_name
     assert done.summary["params_sha256"] == fedsim.run("s.yaml", out="whole").summary["params_sha256"]
     assert not verify("run").differences
-    again = Told()
+    again = NoticeSink()
     resume("run", rounds=8, sinks=[again])
     assert not again.notices
-    put(place, 1)
+    write_inputs(folder, 1)
     with pytest.raises(InputsChangedError, match=r"d\.npz"):
         resume("run")
 
 
-def test_verify_names_the_file_that_changed(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_names_the_file_that_changed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     fedsim.run("s.yaml", out="run")
-    put(place, 1)
+    write_inputs(folder, 1)
     assert main(["verify", "run"]) == 1
-    assert f"data.path: {place}/d.npz: sha256 was " in capsys.readouterr().out
+    assert f"data.path: {folder}/d.npz: sha256 was " in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("file", ["s.yaml", "traced.yaml"])
-def test_compare_retrains_after_input_changes(
-    place: Path, file: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize("file", full_except(["s.yaml", "traced.yaml"], "traced.yaml"))
+def test_compare_retrains_after_input_changes(folder: Path, file: str, capsys: pytest.CaptureFixture[str]) -> None:
     before = fedsim.compare(file, ["fedavg"], seeds=2, out="many")
-    put(place, 1)
+    write_inputs(folder, 1)
     assert main(["compare", file, "--strategies", "fedavg,mifa", "--seeds", "2", "--out", "many"]) == 0
-    told = capsys.readouterr()
-    assert "finished before" not in told.out
-    assert f": data.path: {place}/d.npz: sha256 was" in told.err
+    output = capsys.readouterr()
+    assert "finished before" not in output.out
+    assert f": data.path: {folder}/d.npz: sha256 was" in output.err
     after = fedsim.compare(file, ["fedavg", "mifa"], seeds=2, out="many")
     assert all(entry.outcome.recognised for entry in after.entries)
     assert len({digest(entry.outcome) for entry in after.entries}) == 1
     assert {digest(entry.outcome) for entry in before.entries}.isdisjoint(
         digest(entry.outcome) for entry in after.entries
     )
-    put(place, 0)
+    write_inputs(folder, 0)
     assert all(entry.outcome.recognised for entry in fedsim.compare(file, ["fedavg"], seeds=2, out="many").entries)
 
 
 @pytest.mark.slow
-def test_sweep_retrains_after_input_changes(place: Path) -> None:
+def test_sweep_retrains_after_input_changes(folder: Path) -> None:
     swept = {**SMALL, "sweep": {"seed": [1, 2]}}
     assert not sweep(swept, out="many").anew
-    put(place, 1)
+    write_inputs(folder, 1)
     again = sweep(swept, out="many")
     assert not any(point.outcome.recognised for point in again.points if point.outcome)
-    assert [line.split("sha256")[0] for line in again.anew] == [f"data.path: {place}/d.npz: "]
+    assert [line.split("sha256")[0] for line in again.anew] == [f"data.path: {folder}/d.npz: "]
     assert all(point.outcome.recognised for point in sweep(swept, out="many").points if point.outcome)
 
 
-def test_default_study_folder_does_not_depend_on_input_content(place: Path) -> None:
+def test_default_study_folder_does_not_depend_on_input_content(folder: Path) -> None:
     first = fedsim.compare("s.yaml", ["fedavg"], seeds=1)
-    put(place, 1)
+    write_inputs(folder, 1)
     second = fedsim.compare("s.yaml", ["fedavg"], seeds=1)
     assert (second.folder, len(second.anew)) == (first.folder, 1)
 
 
-def test_input_change_during_study_fails_later_runs(place: Path) -> None:
-    found = compare(fedsim.api.read("s.yaml", {}), seeds=2, out="many", lanes=False, tell=lambda entry: put(place, 1))
+def test_input_change_during_study_fails_later_runs(folder: Path) -> None:
+    found = compare(
+        fedsim.api.read("s.yaml", {}), seeds=2, out="many", lanes=False, tell=lambda entry: write_inputs(folder, 1)
+    )
     assert [entry.outcome.exit_code for entry in found.entries] == [0, 2]
     assert "d.npz: sha256 was" in found.entries[1].outcome.error
     assert "since this run was planned" in found.entries[1].outcome.error
 
 
-def test_a_file_that_changes_between_planning_and_reading_is_rejected(place: Path) -> None:
+def test_a_file_that_changes_between_planning_and_reading_is_rejected(folder: Path) -> None:
     scenario = from_dict(SMALL)
     planned = read_inputs(scenario)
-    put(place, 1)
+    write_inputs(folder, 1)
     with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 .*planned"):
         build(scenario, None, planned)
 
 
-def test_a_file_that_changes_while_it_is_read_is_rejected(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_changes_while_it_is_read_is_rejected(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = from_dict(SMALL)
     load = type(scenario.data).load
 
     def slowly(*given: Any) -> Any:
         loaded = load(*given)
-        put(place, 1)
+        write_inputs(folder, 1)
         return loaded
 
     monkeypatch.setattr(type(scenario.data), "load", slowly)
@@ -228,25 +227,25 @@ def test_a_file_that_changes_while_it_is_read_is_rejected(place: Path, monkeypat
         build(scenario)
 
 
-def test_input_change_during_run_is_reported_but_has_no_effect(place: Path) -> None:
-    calm = fedsim.run("traced.yaml", out="calm")
-    told = Told()
+def test_input_change_during_run_is_reported_but_has_no_effect(folder: Path) -> None:
+    undisturbed = fedsim.run("traced.yaml", out="undisturbed")
+    sink = NoticeSink()
 
     def at(phase: str, round: int) -> None:
         if round == 2:
-            put(place, 1)
+            write_inputs(folder, 1)
 
-    run = execute(fedsim.api.read("traced.yaml", {}), out="run", at=at, sinks=[told])
-    assert run.summary["params_sha256"] == calm.summary["params_sha256"]
-    assert run.summary["inputs"] == calm.summary["inputs"]
-    assert [notice.text.split(": sha256")[0] for notice in told.notices] == [
-        f"data.path: {place}/d.npz",
-        f"participation.file: {place}/t.csv",
+    run = execute(fedsim.api.read("traced.yaml", {}), out="run", at=at, sinks=[sink])
+    assert run.summary["params_sha256"] == undisturbed.summary["params_sha256"]
+    assert run.summary["inputs"] == undisturbed.summary["inputs"]
+    assert [notice.text.split(": sha256")[0] for notice in sink.notices] == [
+        f"data.path: {folder}/d.npz",
+        f"participation.file: {folder}/t.csv",
     ]
 
 
-def scheduled(place: Path, change: Callable[[], None]) -> fedsim.Run:
-    write_schedule(place / "s.npz", Full().process(World(0, 4)), 4)
+def scheduled(folder: Path, change: Callable[[], None]) -> fedsim.Run:
+    write_schedule(folder / "s.npz", Full().process(World(0, 4)), 4)
 
     def at(phase: str, round: int) -> None:
         if (phase, round) == ("choose", 3):
@@ -256,33 +255,33 @@ def scheduled(place: Path, change: Callable[[], None]) -> fedsim.Run:
     return execute(scenario, out="run", at=at)
 
 
-def test_overwriting_schedule_file_stops_run(place: Path) -> None:
+def test_overwriting_schedule_file_stops_run(folder: Path) -> None:
     def change() -> None:
-        with (place / "s.npz").open("r+b") as file:
+        with (folder / "s.npz").open("r+b") as file:
             file.write(bytes(100))
 
     with pytest.raises(InputsChangedError, match=r"participation\.file: .*s\.npz: "):
-        scheduled(place, change)
+        scheduled(folder, change)
 
 
-def test_replacing_schedule_file_does_not_stop_run(place: Path) -> None:
+def test_replacing_schedule_file_does_not_stop_run(folder: Path) -> None:
     def change() -> None:
-        (place / "other.npz").write_bytes(b"another")
-        (place / "other.npz").rename(place / "s.npz")
+        (folder / "other.npz").write_bytes(b"another")
+        (folder / "other.npz").rename(folder / "s.npz")
 
-    assert scheduled(place, change).status == "completed"
+    assert scheduled(folder, change).status == "completed"
 
 
-def test_changed_edge_list_is_reread_in_same_process(place: Path) -> None:
+def test_changed_edge_list_is_reread_in_same_process(folder: Path) -> None:
     gossip = {
         **SMALL,
         "data": {"dataset": "quadratic", "centers": [[0.0], [2.0], [6.0]]},
         "model": {"name": "point", "init": [4.0]},
         "strategy": {"name": "gossip", "topology": {"kind": "edges", "path": "g.txt"}},
     }
-    (place / "g.txt").write_text("0 1\n1 2\n")
+    (folder / "g.txt").write_text("0 1\n1 2\n")
     line = fedsim.run(gossip, out="line")
-    (place / "g.txt").write_text("0 1\n1 2\n2 0\n")
+    (folder / "g.txt").write_text("0 1\n1 2\n2 0\n")
     ring = fedsim.run(gossip, out="ring")
     assert ring.summary["scenario_hash"] != line.summary["scenario_hash"]
     assert ring.summary["params_sha256"] != line.summary["params_sha256"]

@@ -11,8 +11,9 @@ import pytest
 import fedsim
 from fedsim.engine.run.run import resume
 from fedsim.scenario import from_dict, scenario_hash
+from tests.engine.matrix import full_except
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "local",
     "seed": 5,
     "rounds": 6,
@@ -34,7 +35,7 @@ WORLD: dict[str, Any] = {
     "checkpoint": {"every": 3},
     "evaluate": {"every": 100},
 }
-GOSSIP = {**WORLD, "strategy": {"name": "gossip", "topology": {"kind": "ring"}}}
+GOSSIP = {**SCENARIO, "strategy": {"name": "gossip", "topology": {"kind": "ring"}}}
 
 
 def sha(run: Any) -> str:
@@ -42,19 +43,17 @@ def sha(run: Any) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_resumed_run_equals_uninterrupted_run(world: dict[str, Any], tmp_path: Path) -> None:
-    fedsim.run(world, out=tmp_path / "parts", rounds=3)
-    whole = fedsim.run(world, out=tmp_path / "whole")
+@pytest.mark.parametrize("scenario", [SCENARIO, GOSSIP], ids=["server", "gossip"])
+def test_resumed_run_equals_uninterrupted_run(scenario: dict[str, Any], tmp_path: Path) -> None:
+    fedsim.run(scenario, out=tmp_path / "parts", rounds=3)
+    whole = fedsim.run(scenario, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=6)) == sha(whole)
 
 
-@pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_two_hosts_equal_serial(
-    world: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path
-) -> None:
-    serial = fedsim.run(world, out=tmp_path / "serial")
-    assert sha(fedsim.run({**world, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
+@pytest.mark.parametrize("scenario", [SCENARIO, GOSSIP], ids=["server", "gossip"])
+def test_two_hosts_equal_serial(scenario: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path) -> None:
+    serial = fedsim.run(scenario, out=tmp_path / "serial")
+    assert sha(fedsim.run({**scenario, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
 
 
 def test_gossip_clients_keep_optimizer_state(tmp_path: Path) -> None:
@@ -66,16 +65,14 @@ def test_gossip_clients_keep_optimizer_state(tmp_path: Path) -> None:
             assert set((arrays["velocity"][:, -1] % 3).tolist()) == {0.0}
 
 
-@pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_carried_batches_depend_only_on_own_participation(
-    world: dict[str, Any], tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("scenario", [SCENARIO, GOSSIP], ids=["server", "gossip"])
+def test_carried_batches_depend_only_on_own_participation(scenario: dict[str, Any], tmp_path: Path) -> None:
     """Client 0 sees the same batches whether it was absent in between or not: only its participations count."""
     client = {"local_steps": 1, "batch_size": 4, "lr": 0.0, "carry_batches": True}
     seen = []
     for cohorts in ([[0], [1], [0, 2], [0]], [[0], [0], [0], [3]]):
         participation = {"kind": "schedule", "cohorts": cohorts}
-        one = {**world, "client": client, "participation": participation, "rounds": 4, "evaluate": {"every": 1}}
+        one = {**scenario, "client": client, "participation": participation, "rounds": 4, "evaluate": {"every": 1}}
         run = fedsim.run(one, out=tmp_path / str(len(seen)))
         losses = run.rounds.query("metric == 'train_loss'").set_index("round")["value"]
         seen.append(losses)
@@ -85,20 +82,22 @@ def test_carried_batches_depend_only_on_own_participation(
     assert alone[2] != alone[1]
 
 
-@pytest.mark.parametrize("option", [{}, {"drop_last": True}, {"augment": ["crop", "flip"]}, {"carry_batches": True}])
+@pytest.mark.parametrize(
+    "option", full_except([{}, {"drop_last": True}, {"augment": ["crop", "flip"]}, {"carry_batches": True}], 2, 3)
+)
 def test_nodes_batched_together_equal_separate_nodes(
     option: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work = {"local_steps": 3, "batch_size": 16, "schedule": {"kind": "power", "exponent": 0.5, "by": "step"}}
-    world = {**WORLD, "client": {**work, **option}, "rounds": 3}
-    shared = fedsim.run(world, out=tmp_path / "shared")
+    scenario = {**SCENARIO, "client": {**work, **option}, "rounds": 3}
+    shared = fedsim.run(scenario, out=tmp_path / "shared")
     monkeypatch.setattr("fedsim.clients.kernels.stream.can_share_stream", lambda kernel: False)
-    assert sha(fedsim.run(world, out=tmp_path / "alone")) == sha(shared)
+    assert sha(fedsim.run(scenario, out=tmp_path / "alone")) == sha(shared)
 
 
 def test_default_client_options_do_not_change_scenario_hash() -> None:
-    plain = {**WORLD, "client": {"lr": 0.02}}
+    plain = {**SCENARIO, "client": {"lr": 0.02}}
     defaults = {"optimizer": "sgd", "nesterov": False, "betas": None, "eps": None, "clip_norm": None, "schedule": None}
     defaults |= {"drop_last": False, "carry_batches": False, "augment": []}
     assert scenario_hash(from_dict({**plain, "client": {"lr": 0.02, **defaults}})) == scenario_hash(from_dict(plain))
-    assert scenario_hash(from_dict(WORLD)) != scenario_hash(from_dict(plain))
+    assert scenario_hash(from_dict(SCENARIO)) != scenario_hash(from_dict(plain))

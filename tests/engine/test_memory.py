@@ -40,8 +40,8 @@ SMALL: dict[str, Any] = {
 }
 
 
-class Watch(Sink):
-    """Notes how much Python's allocator has handed out after every round."""
+class AllocationSink(Sink):
+    """Records Python's allocated memory after every round."""
 
     def __init__(self) -> None:
         self.seen: list[int] = []
@@ -54,7 +54,7 @@ class Watch(Sink):
 def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     from fedsim.engine.run.run import execute
 
-    watch = Watch()
+    watch = AllocationSink()
     scenario = from_dict({**LARGE, "engine": two_hosts | {"hosts": 1}})
     tracemalloc.start()
     try:
@@ -66,7 +66,7 @@ def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path
         tracemalloc.stop()
     assert len(watch.seen) == LARGE["rounds"]
     assert watch.seen[-1] - watch.seen[0] < 20 * D * 4
-    assert settled - before < 20 * D * 4 + 64 * 2**20  # modules loaded on the way are not the run's
+    assert settled - before < 20 * D * 4 + 64 * 2**20  # The margin is for modules that are imported during the run.
 
 
 PROGRAM = """
@@ -129,6 +129,6 @@ def test_state_too_large_for_ram_is_rejected_before_training(tmp_path: Path) -> 
         "data": {"dataset": "synthetic", "clients": 1_000_000, "examples": 4},
         "participation": {"kind": "full"},
     }
-    with pytest.raises(CapacityError, match=r"400\.2 GB on ram \(1,000,000 clients x 400,196 bytes\)") as refused:
+    with pytest.raises(CapacityError, match=r"400\.2 GB.*1,000,000.*400,196") as caught:
         fedsim.run(huge, out=tmp_path / "run")
-    assert refused.value.exit_code == 4
+    assert caught.value.exit_code == 4

@@ -13,6 +13,7 @@ import fedsim
 from fedsim.cli import main
 from fedsim.engine.run.run import resume
 from fedsim.scenario import from_dict, scenario_hash
+from tests.engine.matrix import full_except
 
 FALLING = """
 name: falling
@@ -26,16 +27,16 @@ strategy: {{name: {strategy}}}
 """
 COHORTS = [[0, 1], *[[0]] * 39]
 
-# Both clients in round 1, then client 0 alone, one step each. By an independent loop over the papers' recurrences:
-# gradients remembered (MIFA's Algorithm 1, FedVARP's Algorithm 2 with |S| as it is), or deltas as they were sent.
-ENDS = {
+# Both clients train in round 1, then client 0 alone, one step each. An independent loop over the papers' recurrences
+# gave these values, storing either gradients (MIFA's Algorithm 1, FedVARP's Algorithm 2) or the deltas as sent.
+FINAL_MODELS = {
     ("mifa", ""): -0.25761,
     ("fedvarp", ""): -0.23984,
     ("mifa", "memory: {of: gradient}"): -0.25761,
     ("mifa", "memory: {of: update}"): 3.84926,
     ("fedvarp", "memory: {of: update}"): 3.96900,
 }
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "falling",
     "seed": 5,
     "rounds": 8,
@@ -53,13 +54,13 @@ def sha(run: Any) -> str:
     return str(run.summary["params_sha256"])
 
 
-@pytest.mark.parametrize(("strategy", "memory"), ENDS)
+@pytest.mark.parametrize(("strategy", "memory"), FINAL_MODELS)
 def test_decaying_rate_matches_reference_recurrence(strategy: str, memory: str, tmp_path: Path) -> None:
     file = tmp_path / "falling.yaml"
     file.write_text(FALLING.format(cohorts=COHORTS, strategy=strategy, memory=memory))
     assert main(["run", str(file), "--out", str(tmp_path / "run"), "--quiet"]) == 0
     with np.load(tmp_path / "run" / "params.npz") as params:
-        assert params["point"].item() == pytest.approx(ENDS[strategy, memory], abs=5e-6)
+        assert params["point"].item() == pytest.approx(FINAL_MODELS[strategy, memory], abs=5e-6)
 
 
 @pytest.mark.parametrize("strategy", ["mifa", "fedvarp", "fedar"])
@@ -70,55 +71,53 @@ def test_step_schedule_matches_equivalent_decay(strategy: str, tmp_path: Path) -
     assert main(["run", str(file), "--out", str(tmp_path / "run"), "--quiet"]) == 0
     with np.load(tmp_path / "run" / "params.npz") as params:
         end = params["point"].item()
-    assert end == pytest.approx(ENDS.get((strategy, ""), end), abs=5e-6)
+    assert end == pytest.approx(FINAL_MODELS.get((strategy, ""), end), abs=5e-6)
     assert -1 <= end <= 0.3  # between the centers, nearer to the one who stays
 
 
 def test_fedstale_does_not_rescale_memories_by_default(tmp_path: Path) -> None:
     stale = {"name": "fedstale", "beta": 1}
-    by_default = fedsim.run({**WORLD, "strategy": stale}, out=tmp_path / "default")
-    update = fedsim.run({**WORLD, "strategy": IP}, out=tmp_path / "varp", memory={"of": "update"})
-    gradient = fedsim.run({**WORLD, "strategy": stale}, out=tmp_path / "gradient", memory={"of": "gradient"})
-    varp = fedsim.run({**WORLD, "strategy": IP}, out=tmp_path / "varp-default")
+    by_default = fedsim.run({**SCENARIO, "strategy": stale}, out=tmp_path / "default")
+    update = fedsim.run({**SCENARIO, "strategy": IP}, out=tmp_path / "varp", memory={"of": "update"})
+    gradient = fedsim.run({**SCENARIO, "strategy": stale}, out=tmp_path / "gradient", memory={"of": "gradient"})
+    varp = fedsim.run({**SCENARIO, "strategy": IP}, out=tmp_path / "varp-default")
     assert sha(by_default) == sha(update)
     assert sha(gradient) == sha(varp)
     assert sha(by_default) != sha(varp)
 
 
-@pytest.mark.parametrize("strategy", [{"name": "mifa"}, {"name": "fedvarp"}, IP, {"name": "fedstale"}], ids=str)
+@pytest.mark.parametrize(
+    "strategy", full_except([{"name": "mifa"}, {"name": "fedvarp"}, IP, {"name": "fedstale"}], 1), ids=str
+)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.slow
-def test_running_mean_does_not_drift_with_decaying_rate(
-    strategy: dict[str, Any], dtype: str, tmp_path: Path
-) -> None:
+def test_running_mean_does_not_drift_with_decaying_rate(strategy: dict[str, Any], dtype: str, tmp_path: Path) -> None:
     memory = {"of": "gradient", "dtype": dtype, "audit": 2}
-    run = fedsim.run({**WORLD, "strategy": strategy, "memory": memory, "rounds": 24}, out=tmp_path / "run")
+    run = fedsim.run({**SCENARIO, "strategy": strategy, "memory": memory, "rounds": 24}, out=tmp_path / "run")
     drift = run.rounds.query("metric == 'memory_drift'").value
     assert len(drift) == 12
     assert drift.max() < 1e-12
 
 
 def test_resume_with_decaying_rate_is_identical(tmp_path: Path) -> None:
-    from fedsim.engine.run.run import resume
-
-    saved = {**WORLD, "checkpoint": {"every": 4}}
+    saved = {**SCENARIO, "checkpoint": {"every": 4}}
     fedsim.run(saved, out=tmp_path / "parts", rounds=4)
     whole = fedsim.run(saved, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=8)) == sha(whole)
 
 
 def test_disk_equals_ram_with_decaying_rate(tmp_path: Path) -> None:
-    ram, disk = (fedsim.run(WORLD, out=tmp_path / tier, memory__tier=tier) for tier in ("ram", "disk"))
+    ram, disk = (fedsim.run(SCENARIO, out=tmp_path / tier, memory__tier=tier) for tier in ("ram", "disk"))
     assert sha(ram) == sha(disk)
 
 
 def test_two_hosts_equal_serial_with_decaying_rate(two_hosts: dict[str, Any], tmp_path: Path) -> None:
-    serial = fedsim.run(WORLD, out=tmp_path / "serial")
-    assert sha(fedsim.run({**WORLD, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
+    serial = fedsim.run(SCENARIO, out=tmp_path / "serial")
+    assert sha(fedsim.run({**SCENARIO, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
 
 
 def test_probe_uses_rescaled_memories(tmp_path: Path) -> None:
-    probed = {**WORLD, "strategy": IP, "probe": {"every": 8, "draws": 50, "betas": [1.0, 1.5]}}
+    probed = {**SCENARIO, "strategy": IP, "probe": {"every": 8, "draws": 50, "betas": [1.0, 1.5]}}
     found = fedsim.run(probed, out=tmp_path / "run").summary["probe"]
     raw = fedsim.run(probed, out=tmp_path / "raw", memory={"of": "update"}).summary["probe"]
     assert found["this"] == found["fedvarp_inverse_probability"] == found["fedstale_1"]
@@ -130,7 +129,7 @@ def test_probe_uses_rescaled_memories(tmp_path: Path) -> None:
 def test_memory_of_changes_hash_only_if_rate_changes() -> None:
     hashes = {
         (of, decay): scenario_hash(
-            from_dict({**WORLD, "memory": {} if of is None else {"of": of}}, [f"client.lr_decay={decay}"])
+            from_dict({**SCENARIO, "memory": {} if of is None else {"of": of}}, [f"client.lr_decay={decay}"])
         )
         for of in (None, "gradient", "update")
         for decay in (0.8, 1.0)
@@ -140,21 +139,21 @@ def test_memory_of_changes_hash_only_if_rate_changes() -> None:
 
 
 def test_model_stops_moving_when_rate_reaches_zero(tmp_path: Path) -> None:
-    vanishing = {**WORLD, "client": {**WORLD["client"], "lr_decay": 1e-40}}
+    vanishing = {**SCENARIO, "client": {**SCENARIO["client"], "lr_decay": 1e-40}}
     ten, more = (fedsim.run(vanishing, out=tmp_path / str(rounds), rounds=rounds) for rounds in (10, 14))
     assert sha(ten) == sha(more)
     assert more.status == "completed"
 
 
 def test_run_of_release_0_1_resumes_without_rescaling(tmp_path: Path) -> None:
-    # version one knew no `memory.of`, and remembered what was sent: its note and its scenario do not name the key
-    saved = {**WORLD, "checkpoint": {"every": 4}, "memory": {"of": "update"}}
+    # Release 0.1 stored the deltas as sent. It had no key `memory.of`, so its metadata and scenario lack the key.
+    saved = {**SCENARIO, "checkpoint": {"every": 4}, "memory": {"of": "update"}}
     whole = fedsim.run(saved, out=tmp_path / "whole", rounds=12)
     half = fedsim.run(saved, out=tmp_path / "half")
     note, scenario = half.folder / ".run.json", half.folder / "scenario.yaml"
-    said = json.loads(note.read_text())
-    del said["scenario"]["memory"]["of"]
-    note.write_text(json.dumps(said))
+    metadata = json.loads(note.read_text())
+    del metadata["scenario"]["memory"]["of"]
+    note.write_text(json.dumps(metadata))
     scenario.write_text(scenario.read_text().replace("  of: update\n", ""))
     (half.folder / "summary.json").unlink()
     assert sha(resume(half.folder, rounds=12)) == sha(whole)

@@ -28,22 +28,22 @@ TOY: dict[str, Any] = {
 
 
 def test_callback_receives_every_round_and_does_not_change_results(tmp_path: Path) -> None:
-    heard: list[tuple[int, dict[str, float]]] = []
+    received: list[tuple[int, dict[str, float]]] = []
 
     def look(round: int, metrics: dict[str, float]) -> None:
-        heard.append((round, dict(metrics)))
+        received.append((round, dict(metrics)))
         metrics.clear()
 
     plain = fedsim.run(TOY, out=tmp_path / "plain")
-    told = fedsim.run(TOY, out=tmp_path / "told", callbacks=[look])
+    with_callback = fedsim.run(TOY, out=tmp_path / "with_callback", callbacks=[look])
     for name in ("params_sha256", "scenario_hash", "schedule_hash", "final", "status"):
-        assert told.summary[name] == plain.summary[name]
-    assert [round for round, _ in heard] == [0, 1, 2, 3, 4, 5, 6]
-    assert [metrics["evaluated"] for _, metrics in heard] == [0, 0, 2, 2, 4, 4, 6]
+        assert with_callback.summary[name] == plain.summary[name]
+    assert [round for round, _ in received] == [0, 1, 2, 3, 4, 5, 6]
+    assert [metrics["evaluated"] for _, metrics in received] == [0, 0, 2, 2, 4, 4, 6]
     for metric in ("test_loss", "cohort_size"):
         rows = plain.rounds.query("metric == @metric")
         expected = dict(zip(rows["round"], rows["value"], strict=True))
-        assert {round: metrics[metric] for round, metrics in heard if round in expected} == expected
+        assert {round: metrics[metric] for round, metrics in received if round in expected} == expected
 
 
 def test_callback_returning_true_stops_run(tmp_path: Path) -> None:
@@ -63,14 +63,14 @@ def test_callback_stops_in_same_round_on_worker_processes(end: int, tmp_path: Pa
     engines: list[dict[str, Any]] = [{"kind": "serial"}, {"kind": "processes", "hosts": 2}]
     ends = {}
     for engine in engines:
-        heard: list[int] = []
+        received: list[int] = []
 
-        def enough(round: int, metrics: dict[str, float], heard: list[int] = heard) -> bool:
-            heard.append(round)
+        def enough(round: int, metrics: dict[str, float], received: list[int] = received) -> bool:
+            received.append(round)
             return round == end
 
         run = fedsim.run(TOY | {"engine": engine}, out=tmp_path / engine["kind"], callbacks=enough)
-        assert heard == list(range(end + 1))
+        assert received == list(range(end + 1))
         ends[str(engine)] = run.status, run.summary["rounds"], run.summary["params_sha256"]
     assert len(set(ends.values())) == 1
 
@@ -114,6 +114,7 @@ def test_run_has_progress_output_repr_html_and_plot(tmp_path: Path, capsys: pyte
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
 def test_comparison_has_progress_output_repr_html_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     two = ["fedavg", "fedstale:beta=0.3"]
     found = fedsim.compare(TOY, two, 2, out=tmp_path / "c", parallel=1, verbose=True)

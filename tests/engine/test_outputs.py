@@ -55,7 +55,7 @@ def test_saved_scenario_has_defaults_hash_and_versions(run: fedsim.Run) -> None:
     assert head[0] == f"# scenario_hash: {run.summary['scenario_hash']}"
     assert {line.split(":")[0] for line in head} >= {"# python", "# fedsim", "# torch", "# ray", "# flwr", "# numpy"}
     assert "batch_size: 8" in text
-    assert "weights: uniform" in text  # a default, said aloud
+    assert "weights: uniform" in text  # Defaults are written out.
     again = load(run.folder / "scenario.yaml")
     assert scenario_hash(again) == run.summary["scenario_hash"]
     assert (again.name, again.rounds) == ("Small run", 5)
@@ -141,7 +141,7 @@ def test_keys_that_affect_results_change_scenario_hash(run: fedsim.Run, change: 
 def test_non_empty_folder_needs_overwrite(tmp_path: Path) -> None:
     first = fedsim.run(SMALL, out=tmp_path / "run")
     before = {path.name: path.read_bytes() for path in first.folder.iterdir() if path.is_file()}
-    with pytest.raises(ScenarioError, match=r"is not empty; .* --overwrite"):
+    with pytest.raises(ScenarioError, match=r"--out .* --overwrite"):
         fedsim.run(SMALL, out=tmp_path / "run", seed=8)
     assert {path.name: path.read_bytes() for path in first.folder.iterdir() if path.is_file()} == before
     second = fedsim.run(SMALL, out=tmp_path / "run", overwrite=True, seed=8)
@@ -162,9 +162,7 @@ def test_overwrite_keeps_user_files(tmp_path: Path) -> None:
     assert (run.folder / "notes.txt").read_text() == "seen"
 
 
-def test_lock_released_during_acquisition_goes_to_next_owner(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_released_during_acquisition_goes_to_next_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = [RunFolder(tmp_path)]
 
     def late(file: int) -> None:
@@ -175,8 +173,9 @@ def test_lock_released_during_acquisition_goes_to_next_owner(
     monkeypatch.setattr("fedsim.engine.run.folder.lock", late)
     held = RunFolder(tmp_path)
     held.check_held()
-    with pytest.raises(LockedError, match=f"locked by process {os.getpid()}, "):
+    with pytest.raises(LockedError, match=rf"\b{os.getpid()}\b") as caught:
         RunFolder(tmp_path)
+    assert caught.value.exit_code == 10
     held.release()
     assert not list(tmp_path.iterdir())
 
@@ -187,9 +186,10 @@ def test_file_as_output_folder_is_rejected(tmp_path: Path) -> None:
         fedsim.run(SMALL, out=tmp_path / "run")
 
 
-def test_unwritable_output_folder_exits_with_code_8() -> None:
-    with pytest.raises(DiskError, match="/proc") as caught:
-        fedsim.run(SMALL, out="/proc/run")
+def test_unwritable_output_folder_exits_with_code_8(tmp_path: Path) -> None:
+    (tmp_path / "unmounted").symlink_to(tmp_path / "missing")
+    with pytest.raises(DiskError, match="unmounted") as caught:
+        fedsim.run(SMALL, out=tmp_path / "unmounted" / "run")
     assert caught.value.exit_code == 8
 
 

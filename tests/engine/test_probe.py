@@ -93,7 +93,7 @@ def test_probe_supports_stateless_rules_and_markov_participation(tmp_path: Path)
         out=tmp_path / "run",
     )
     assert run.summary["probe"]["this"]["variance_exact"] > 0
-    # memories were switched on: the memory methods have something to work with
+    # The probe makes clients store their updates, so mifa can reduce the variance.
     assert run.summary["probe"]["mifa"]["variance"] < run.summary["probe"]["fedavg_population"]["variance"]
 
 
@@ -120,7 +120,7 @@ def test_large_model_is_probed_with_random_projection(tmp_path: Path) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Clipped(FedAvg):
-    """FedAvg whose update is at most so long: what one client adds depends on what the others send."""
+    """FedAvg with a clipped update. It is nonlinear: a client's contribution depends on the other clients' updates."""
 
     linear: ClassVar[bool] = False
 
@@ -155,7 +155,7 @@ def test_nonlinear_rule_cannot_be_probed_on_large_model(tmp_path: Path) -> None:
 def test_default_strategies_include_every_linear_rule() -> None:
     shown = list_default_strategies({}, buffered=True)
     assert {"fedbuff", "ace"} <= shown.keys() - list_default_strategies({}).keys()
-    # fedavg whose clients send something else, and rules that are not linear in what they send
+    # Left out are the variants of fedavg that change local training, and the nonlinear rules.
     short = {module.name for module in iter_modules(shorthands.__path__)}
     others = {name for name, kind in catalogue().items() if name in short or not getattr(kind, "linear", False)}
     assert {"scaffold", "feddyn", "fedexp", "mimic"} < others

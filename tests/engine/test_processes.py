@@ -18,7 +18,7 @@ from fedsim.engine.run.run import resume
 from fedsim.scenario import Auto, Ray
 from fedsim.study.batch import PlannedRun
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "processes",
     "rounds": 6,
     "data": {"dataset": "digits", "clients": 12},
@@ -36,19 +36,19 @@ WORLD: dict[str, Any] = {
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("name", ["fedstale", "gossip"])
 def test_worker_processes_equal_serial_also_after_resume(name: str, tmp_path: Path) -> None:
-    world = WORLD | ({} if name == "fedstale" else {"strategy": {"name": name}, "probe": None, "memory": {}})
-    alone = fedsim.run(world, out=tmp_path / "alone", engine={"kind": "serial"})
+    scenario = SCENARIO | ({} if name == "fedstale" else {"strategy": {"name": name}, "probe": None, "memory": {}})
+    alone = fedsim.run(scenario, out=tmp_path / "alone", engine={"kind": "serial"})
     for hosts in (1, 3):
-        run = fedsim.run(world, out=tmp_path / f"{hosts}", engine={"kind": "processes", "hosts": hosts})
+        run = fedsim.run(scenario, out=tmp_path / f"{hosts}", engine={"kind": "processes", "hosts": hosts})
         assert run.summary["engine"]["kind"] == "processes"
         for key in ("params_sha256", "schedule_hash", "scenario_hash", "final", "probe"):
             assert run.summary[key] == alone.summary[key], key
-    half = fedsim.run(world, out=tmp_path / "half", engine={"kind": "processes", "hosts": 2}, rounds=3)
+    half = fedsim.run(scenario, out=tmp_path / "half", engine={"kind": "processes", "hosts": 2}, rounds=3)
     assert resume(half.folder, rounds=6).summary["params_sha256"] == alone.summary["params_sha256"]
 
 
 def choice(**changes: Any) -> tuple[str, str]:
-    experiment = build(read(WORLD | {"engine": {"kind": "auto"}} | changes, {}))
+    experiment = build(read(SCENARIO | {"engine": {"kind": "auto"}} | changes, {}))
     engine, why = choose_engine(experiment, experiment.scenario.engine)
     return engine.kind, why
 
@@ -71,12 +71,12 @@ def test_auto_respects_address_and_host_limit() -> None:
     assert choice(engine={"kind": "auto", "address": "head:6379", "hosts": "auto"})[0] == "ray"
     assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is only one host")
     with pytest.raises(ScenarioError, match=r"engine\.address: .*'nowhere'"):
-        read(WORLD | {"engine": {"kind": "auto", "address": "nowhere"}}, {})
+        read(SCENARIO | {"engine": {"kind": "auto", "address": "nowhere"}}, {})
 
 
 @pytest.mark.parametrize("address", [None, "head:6379"])
 def test_gpus_per_host_selects_ray_for_runs_and_studies(address: str | None) -> None:
-    scenario = read(WORLD | {"engine": {"kind": "auto", "nodes": 2, "gpus_per_host": 0.5, "address": address}}, {})
+    scenario = read(SCENARIO | {"engine": {"kind": "auto", "nodes": 2, "gpus_per_host": 0.5, "address": address}}, {})
     assert isinstance(scenario.engine, Auto)
     wanted = Ray(nodes=2, gpus_per_host=0.5, address=address or "local")
     assert (
@@ -87,7 +87,7 @@ def test_gpus_per_host_selects_ray_for_runs_and_studies(address: str | None) -> 
 
 
 def test_summary_explains_chosen_engine(tmp_path: Path) -> None:
-    run = fedsim.run(WORLD, rounds=2, out=tmp_path / "run")
+    run = fedsim.run(SCENARIO, rounds=2, out=tmp_path / "run")
     assert run.summary["engine"]["kind"] == "serial"
     assert run.summary["engine"]["chosen"].startswith("serial: ")
 
@@ -102,7 +102,7 @@ def test_timeout_outside_main_thread_selects_processes() -> None:
 
 def test_predicted_work_grows_with_rounds_and_examples() -> None:
     short, long, wide = (
-        estimate_training_seconds(build(read(WORLD | changes, {})))
+        estimate_training_seconds(build(read(SCENARIO | changes, {})))
         for changes in ({}, {"rounds": 60}, {"client": {"local_steps": 4, "batch_size": 8}})
     )
     assert long == pytest.approx(10 * short)
@@ -110,10 +110,10 @@ def test_predicted_work_grows_with_rounds_and_examples() -> None:
 
 
 def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
-    lanes, alone = (estimate_training_seconds(build(read(WORLD, {"client.lane": lane}))) for lane in ("auto", 1))
+    lanes, alone = (estimate_training_seconds(build(read(SCENARIO, {"client.lane": lane}))) for lane in ("auto", 1))
     assert alone > 2 * lanes
 
 
 def test_more_hosts_than_nodes_are_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"engine\.hosts: .*\b2\b.*\b3\b"):
-        read(WORLD | {"engine": {"kind": "processes", "nodes": 2, "hosts": 3}}, {})
+        read(SCENARIO | {"engine": {"kind": "processes", "nodes": 2, "hosts": 3}}, {})

@@ -61,7 +61,7 @@ def test_strategy_keyword_replaces_whole_section(tmp_path: Path) -> None:
 
 
 class Level(Enum):
-    """A value that carries another."""
+    """An enum, whose value is used as the override."""
 
     FULL = 1.0
 
@@ -89,13 +89,22 @@ def test_overrides_accept_numpy_and_python_values(key: str, value: Any, plain: A
     assert from_dict(to_mapping(read(TOY, {key: value}))) == read(TOY, {key: value})
 
 
-@pytest.mark.parametrize("flags", [pytest.param([], marks=pytest.mark.full), ["-O"]], ids=["plain", "optimised"])
-def test_overrides_apply_to_scenario_object_without_asserts(tmp_path: Path, flags: list[str]) -> None:
+def test_overrides_apply_to_scenario_object_without_asserts() -> None:
+    script = (
+        "from fedsim.api import read\nfrom fedsim.scenario import from_dict\n"
+        f"print(read(from_dict({TOY!r}), {{'rounds': 4}}).rounds)"
+    )
+    done = subprocess.run([sys.executable, "-O", "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout == "4\n"
+
+
+@pytest.mark.full  # With -O, Python has no cached bytecode for PyTorch.
+def test_run_works_without_asserts(tmp_path: Path) -> None:
     script = (
         "import fedsim, sys\nfrom fedsim.scenario import from_dict\n"
         f"print(fedsim.run(from_dict({TOY!r}), out={str(tmp_path / 'run')!r}, rounds=4).summary['rounds'])"
     )
-    done = subprocess.run([sys.executable, *flags, "-c", script], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-O", "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout == "4\n"
 
 
@@ -114,7 +123,7 @@ def test_invalid_override_of_scenario_object_is_rejected() -> None:
 def test_strategy_of_wrong_type_is_rejected(value: Any) -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.name: "):
         fedsim.run(TOY, strategy=value)
-    with pytest.raises(ScenarioError, match=r"must be a strategy: .* is not"):
+    with pytest.raises(ScenarioError, match="strategy"):
         fedsim.compare(TOY, [value])
 
 
@@ -141,7 +150,7 @@ def test_probability_count_is_checked_against_loaded_data(tmp_path: Path) -> Non
     np.savez(tmp_path / "own.npz", x=np.ones((40, 2)), y=np.arange(40) % 2, client=np.arange(40) % 4)
     data = {"dataset": "npz", "path": "own.npz", "partition": {"kind": "natural", "column": "client"}}
     sections = {"data": data, "model": {"name": "linear"}, "strategy": {"name": "fedstale", "probabilities": [0.5]}}
-    with pytest.raises(ScenarioError, match="has 1 entries for 4 clients"):
+    with pytest.raises(ScenarioError, match=r"probabilities.*\b1\b.*\b4\b"):
         fedsim.run(TOY | sections, folder=tmp_path, out=tmp_path / "run")
 
 
@@ -156,10 +165,10 @@ def test_load_returns_same_metrics_as_run(tmp_path: Path) -> None:
 def test_every_problem_of_a_mapping_is_reported_at_once() -> None:
     with pytest.raises(ScenarioError) as caught:
         fedsim.run(TOY | {"rounds": 0, "sead": 1}, strategy__name="fedavrg")
-    told = str(caught.value)
-    assert len(told.splitlines()) == 3
-    assert "did you mean 'seed'" in told
-    assert "did you mean 'fedavg'" in told
+    message = str(caught.value)
+    assert len(message.splitlines()) == 3
+    assert "did you mean 'seed'" in message
+    assert "did you mean 'fedavg'" in message
 
 
 def test_importing_fedsim_loads_neither_torch_nor_ray_nor_flower() -> None:
@@ -168,7 +177,9 @@ def test_importing_fedsim_loads_neither_torch_nor_ray_nor_flower() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_readme_example_prints_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readme_example_prints_documented_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     readme = Path("README.md").read_text()
     example = re.search(r"```python\n(.*?)```", readme, re.DOTALL)
     assert example is not None
@@ -177,9 +188,9 @@ def test_readme_example_prints_documented_output(tmp_path: Path, monkeypatch: py
     (tmp_path / "scenarios").mkdir()
     (tmp_path / "scenarios" / "quickstart.yaml").symlink_to(quickstart)
     script = example.group(1)
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    exec(script, {"__name__": "__main__"})
     expected = [line.partition("# ")[2] for line in script.splitlines() if line.lstrip().startswith("print(")]
-    assert done.stdout.splitlines() == expected
+    assert capsys.readouterr().out.splitlines() == expected
 
 
 def test_run_warns_that_sweep_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

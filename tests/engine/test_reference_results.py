@@ -1,4 +1,4 @@
-"""The whole program against mathematics done elsewhere: by hand, in closed form, or in a plain PyTorch loop."""
+"""Complete runs match independent results: hand calculations, closed forms and a plain PyTorch loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from fedsim.engine.experiment import build
 
 TOY = """
 name: toy
-rounds: {rounds}
+rounds: 5
+checkpoint: {{every: 1, keep: 5}}
 data: {{dataset: quadratic, centers: [[0.0], [2.0], [6.0]]}}
 model: {{name: point, init: [4.0]}}
 client: {{local_steps: 1, lr: 0.5}}
@@ -47,15 +48,18 @@ BY_HAND = {
 
 @pytest.mark.parametrize("strategy", BY_HAND)
 def test_toy_run_matches_hand_calculation(strategy: str, tmp_path: Path) -> None:
-    found, expected = [], [float(Fraction(number)) for number in BY_HAND[strategy].split()]
-    for rounds in range(1, 6):
-        file, out = tmp_path / f"toy-{rounds}.yaml", tmp_path / str(rounds)
-        file.write_text(TOY.format(rounds=rounds, strategy=strategy))
-        assert main(["run", str(file), "--out", str(out), "--quiet"]) == 0
-        with np.load(out / "params.npz") as params:
-            assert params.files == ["point"]
-            found.append(float(params["point"].item()))
-    assert found == pytest.approx(expected, abs=1e-6)
+    expected = [float(Fraction(number)) for number in BY_HAND[strategy].split()]
+    file, out = tmp_path / "toy.yaml", tmp_path / "run"
+    file.write_text(TOY.format(strategy=strategy))
+    assert main(["run", str(file), "--out", str(out), "--quiet"]) == 0
+    points = []
+    for checkpoint in sorted(out.glob("checkpoints/round-*")):
+        with np.load(checkpoint / "state.npz") as state:
+            points.append(state["progress.server.params"].item())
+    assert points == pytest.approx(expected, abs=1e-6)
+    with np.load(out / "params.npz") as params:
+        assert params.files == ["point"]
+        assert params["point"].item() == points[-1]
 
 
 def test_toy_scenario_matches_values_in_its_comment(tmp_path: Path) -> None:

@@ -84,12 +84,12 @@ def test_replies_follow_order_of_requested_ids(server: Server) -> None:
 
 def test_the_order_in_which_replies_arrive_changes_no_result(experiment: Experiment, tmp_path: Path) -> None:
     ends = []
-    for turn in (1, -1):
+    for direction in (1, -1):
         with open_grid(experiment, tmp_path) as grid:
             server = Server(experiment, grid)
             for round in range(1, 5):
                 replies = list(grid.send_and_receive(server.ask(round)))
-                server.strategy.aggregate_train(round, replies[::turn])
+                server.strategy.aggregate_train(round, replies[::direction])
             ends.append(server.params)
     assert ends[0] == ends[1]
 

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 from benchmarks.victims import MARK, environment, until
+from tests.engine.matrix import full_except
 
 ENDLESS = """
 name: endless
@@ -48,7 +49,7 @@ class Command:
             start_new_session=True,
         )
 
-    def listens(self) -> bool:
+    def handles_sigterm(self) -> bool:
         """Whether the command has taken over SIGTERM, which Python by itself never does."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         caught = int(next(line.split()[1] for line in status.splitlines() if line.startswith("SigCgt")), 16)
@@ -72,7 +73,7 @@ class Command:
         everyone = [int(place.name) for place in Path("/proc").glob("[0-9]*")]
         return [process for process in everyone if f"{MARK}={self.mark}".encode() in environment(process)]
 
-    def left_in_order(self) -> bool:
+    def has_complete_files(self) -> bool:
         """Return whether all output files are complete and no temporary file is left."""
         if not self.out.exists():
             return True
@@ -102,30 +103,31 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Command]]:
 SERIAL, PROCESSES, RAY = "{kind: serial}", "{kind: processes, hosts: 2}", "{kind: ray, nodes: 3, hosts: 2}"
 
 
-def stopped_after(command: Command, seconds: float, signum: signal.Signals) -> None:
-    """Send a signal some seconds after the command has installed its handlers, and check how it ends."""
-    assert until(command.listens)
+def stopped_after(command: Command, seconds: float, signum: signal.Signals) -> str:
+    """Send a signal `seconds` after the command has set its handlers. Check how it ends and return its message."""
+    assert until(command.handles_sigterm)
     with pytest.raises(subprocess.TimeoutExpired):
         command.process.wait(seconds)
     code, errors = command.stop(signum)
-    word, expected = ("interrupted", 130) if signum == signal.SIGINT else ("terminated", 143)
+    verb, expected = ("interrupted", 130) if signum == signal.SIGINT else ("terminated", 143)
     assert (code, len(errors)) == (expected, 1), errors
-    assert errors[0].startswith(word)
+    assert errors[0].startswith(verb)
     assert until(lambda: not command.survivors()), command.survivors()
-    assert command.left_in_order()
+    assert command.has_complete_files()
+    return errors[0]
 
 
 def assert_stops_and_saves(command: Command, signum: signal.Signals) -> None:
-    stopped_after(command, 0.01, signum)
+    line = stopped_after(command, 0.01, signum)
+    assert f"round {command.rounds()} of 1000000" in line
+    assert f"fedsim resume {command.out} " in line
     summary = json.loads((command.out / "summary.json").read_text())
     assert summary["status"] == "interrupted"
     assert summary["rounds"] == command.rounds() > 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seconds", [0.0, *(pytest.param(seconds, marks=pytest.mark.full) for seconds in (0.3, 0.8)), 1.9]
-)
+@pytest.mark.parametrize("seconds", full_except([0.0, 0.3, 0.8, 1.9], 0, 2))
 def test_ctrl_c_ends_a_serial_run_with_one_line(seconds: float, start: Callable[..., Command]) -> None:
     stopped_after(start(SERIAL), seconds, signal.SIGINT)
 
@@ -192,11 +194,12 @@ def test_ctrl_c_near_the_end_leaves_a_finished_or_an_interrupted_run(
         command.process.wait(0.02 * number)
     code, errors = command.stop(signal.SIGINT)
     assert (code, len(errors)) in ((130, 1), (0, 0))
-    assert command.left_in_order()
+    assert command.has_complete_files()
     assert (command.out / "summary.json").exists()
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_locked_folder_rejects_second_run_and_interrupt_suggests_resume(
     start: Callable[..., Command],
 ) -> None:

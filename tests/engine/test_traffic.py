@@ -10,7 +10,7 @@ import pytest
 import fedsim
 
 D = 64 * 10 + 10
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "traffic",
     "seed": 3,
     "rounds": 3,
@@ -40,18 +40,18 @@ def _measured(run: fedsim.Run) -> tuple[list[float], list[float]]:
 @pytest.mark.parametrize(("name", "sums"), [("fedavg", 1), ("fedstale", 3)])
 def test_messages_and_bytes_match_formula(name: str, sums: int, tmp_path: Path) -> None:
     known = {"probabilities": [0.5] * 12} if name == "fedstale" else {}
-    run = fedsim.run(WORLD | {"strategy": {"name": name, **known}, "engine": ENGINE}, out=tmp_path / "run")
+    run = fedsim.run(SCENARIO | {"strategy": {"name": name, **known}, "engine": ENGINE}, out=tmp_path / "run")
     assert _measured(run) == _expected(sums)
 
 
 def test_each_participant_adds_eight_bytes(tmp_path: Path) -> None:
     crowd = {"kind": "schedule", "cohorts": [list(range(12))]}
-    run = fedsim.run(WORLD | {"participation": crowd, "rounds": 1, "engine": ENGINE}, out=tmp_path / "run")
+    run = fedsim.run(SCENARIO | {"participation": crowd, "rounds": 1, "engine": ENGINE}, out=tmp_path / "run")
     assert _measured(run) == ([6.0], [3 * (4 * D + 8 * D) + 8.0 * 12])
 
 
 def test_the_number_of_hosts_changes_neither_messages_nor_bytes(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     for hosts in (1, 2, 3):
         engine = two_hosts | {"nodes": 3, "hosts": hosts}
-        run = fedsim.run(WORLD | {"engine": engine}, out=tmp_path / str(hosts))
+        run = fedsim.run(SCENARIO | {"engine": engine}, out=tmp_path / str(hosts))
         assert _measured(run) == _expected(1)

@@ -20,9 +20,10 @@ from fedsim.backends.processes.work_stealing import MAX_STOLEN, balance_load
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build
 from fedsim.engine.run.run import Run
+from tests.engine.matrix import full_except
 from tests.faults.helpers import assert_as_undisturbed, notices
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "sharing",
     "seed": 2,
     "rounds": 3,
@@ -41,9 +42,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 @given(st.lists(st.integers(0, 300), min_size=1, max_size=40), st.integers(1, 5), st.integers(1, 5))
-def test_balancing_keeps_order_and_weights_and_never_adds_time(
-    examples: list[int], nodes: int, hosts: int
-) -> None:
+def test_balancing_keeps_order_and_weights_and_never_adds_time(examples: list[int], nodes: int, hosts: int) -> None:
     costs, ids = np.array(examples), np.arange(len(examples))
     own = {node: ids[node::nodes] for node in range(min(nodes, len(ids)))}
     tasks = {node: Task(1, np.zeros(1), some, {"sum": LinearSum(some + 0.5)}) for node, some in own.items()}
@@ -71,38 +70,40 @@ def test_task_over_all_memories_is_not_split() -> None:
     ids=["lanes", "memories", "codec"],
 )
 def test_batched_or_stateful_clients_are_not_moved(changes: dict[str, Any]) -> None:
-    assert build(read(WORLD, {})).separable
-    assert not build(read(WORLD | changes, {})).separable
+    assert build(read(SCENARIO, {})).separable
+    assert not build(read(SCENARIO | changes, {})).separable
 
 
 def failures(run: Run) -> list[tuple[int, int, str]]:
-    """Return who did not deliver, when and why; on a busy machine there are notices of waiting, too."""
+    """Return the round, client and kind of each client failure. Notices about slow hosts are left out."""
     return sorted((one["round"], one["client"], one["kind"]) for one in notices(run) if one["client"] is not None)
 
 
-def shared(folder: Path, world: dict[str, Any], monkeypatch: pytest.MonkeyPatch, *, kill: bool) -> tuple[Run, Any]:
+def run_on_two_hosts(
+    folder: Path, scenario: dict[str, Any], monkeypatch: pytest.MonkeyPatch, *, kill: bool
+) -> tuple[Run, Any]:
     """Run on two hosts; return the run, and the clients of each host in each round."""
-    dealt, send_all = [], ProcessGrid.send_all
+    assignments, send_all = [], ProcessGrid.send_all
 
     def noted(grid: ProcessGrid, jobs: list[NodeJob]) -> None:
-        dealt.append([sorted(c for _, clients in job.iterate_task_clients() for c in clients.tolist()) for job in jobs])
-        if kill and len(dealt) == 1:
+        assignments.append(
+            [sorted(c for _, clients in job.iterate_task_clients() for c in clients.tolist()) for job in jobs]
+        )
+        if kill and len(assignments) == 1:
             os.kill(grid.hosts.places[1].process, signal.SIGKILL)
         send_all(grid, jobs)
 
     monkeypatch.setattr(ProcessGrid, "send_all", noted)
-    return fedsim.run(world, out=folder / "run", engine={"kind": "processes", "nodes": 2, "hosts": 2}), dealt
+    return fedsim.run(scenario, out=folder / "run", engine={"kind": "processes", "nodes": 2, "hosts": 2}), assignments
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-@pytest.mark.parametrize("case", CASES)
-def test_work_stealing_equals_serial(
-    case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    alone = fedsim.run(WORLD | CASES[case], out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
-    run, dealt = shared(tmp_path, WORLD | CASES[case], monkeypatch, kill=False)
-    assert dealt == [[[0, 2, 4, 6], [8, 10, 11]], [[1, 3], [5, 7]], []]
+@pytest.mark.parametrize("case", full_except(CASES, "products", "faults"))
+def test_work_stealing_equals_serial(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    alone = fedsim.run(SCENARIO | CASES[case], out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
+    run, assignments = run_on_two_hosts(tmp_path, SCENARIO | CASES[case], monkeypatch, kill=False)
+    assert assignments == [[[0, 2, 4, 6], [8, 10, 11]], [[1, 3], [5, 7]], []]
     assert_as_undisturbed(run, alone)
     assert failures(run) == failures(alone)
     assert bool(failures(run)) == (case == "faults")
@@ -111,7 +112,7 @@ def test_work_stealing_equals_serial(
 @pytest.mark.faults
 @pytest.mark.usefixtures("quick_hosts")
 def test_host_that_dies_with_stolen_clients_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    alone = fedsim.run(WORLD, out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
-    run, _ = shared(tmp_path, WORLD, monkeypatch, kill=True)
+    alone = fedsim.run(SCENARIO, out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
+    run, _ = run_on_two_hosts(tmp_path, SCENARIO, monkeypatch, kill=True)
     assert "host-lost" in [one["kind"] for one in notices(run)]
     assert_as_undisturbed(run, alone)

@@ -32,7 +32,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 }
 
 
-def scene(strategy: str, **changes: Any) -> dict[str, Any]:
+def build_scenario(strategy: str, **changes: Any) -> dict[str, Any]:
     """Return the common scenario: 20 clients of digits, 12 rounds, a checkpoint every third."""
     return {
         "name": f"faults-{strategy}",
@@ -52,7 +52,7 @@ def scene(strategy: str, **changes: Any) -> dict[str, Any]:
 @cache
 def undisturbed(strategy: str) -> Run:
     """Return the serial run without faults."""
-    return fedsim.run(scene(strategy), out=Path(mkdtemp(prefix="fedsim-undisturbed-")) / "run")
+    return fedsim.run(build_scenario(strategy), out=Path(mkdtemp(prefix="fedsim-undisturbed-")) / "run")
 
 
 def reproducible(names: pd.Series) -> pd.Series:
@@ -88,7 +88,9 @@ def assert_resumes_as_undisturbed(folder: Path, strategy: str) -> None:
     def is_last(round: int, metrics: dict[str, float]) -> bool:
         return round == last_round
 
-    serial = fedsim.run(scene(strategy, rounds=ENDLESS), out=folder.parent / "serial" / "run", callbacks=is_last)
+    serial = fedsim.run(
+        build_scenario(strategy, rounds=ENDLESS), out=folder.parent / "serial" / "run", callbacks=is_last
+    )
     with open_existing_run(folder, callbacks=Callbacks.from_argument(is_last)) as session:
         resumed = Run.of(session, session.run())
     assert resumed.summary["rounds"] == last_round
@@ -100,25 +102,25 @@ def notices(run: Run) -> list[dict[str, Any]]:
         return store.notices(run.id)
 
 
-def world(strategy: str, cohorts: list[list[int]], **changes: Any) -> dict[str, Any]:
+def build_scheduled_scenario(strategy: str, cohorts: list[list[int]], **changes: Any) -> dict[str, Any]:
     named = {"name": "fedstale", "probabilities": [0.4] * 20} if strategy == "fedstale" else {"name": strategy}
     participation = {"kind": "schedule", "cohorts": cohorts}
-    return scene("fedavg") | {"strategy": named, "participation": participation, "rounds": 8, **changes}
+    return build_scenario("fedavg") | {"strategy": named, "participation": participation, "rounds": 8, **changes}
 
 
-def poisoned_host(deed: str) -> type[Host]:
+def build_faulty_host_class(fault: str) -> type[Host]:
     """Return a host class whose client `BAD` kills the host or hangs in round `ROUND`. It is pickled by value."""
     bad, bad_round = BAD, ROUND
 
-    class PoisonedHost(Host):
+    class FaultyHost(Host):
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments)
             trainer: Trainer = self.trainer
             lanes = trainer.train_lanes
 
-            def spoiled(params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Any:
+            def faulty_train_lanes(params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Any:
                 if round == bad_round and bad in clients:
-                    if deed == "kills":
+                    if fault == "kills":
                         os.kill(os.getpid(), signal.SIGKILL)
                     while True:
                         try:
@@ -127,7 +129,7 @@ def poisoned_host(deed: str) -> type[Host]:
                             continue
                 return lanes(params, clients, round, *rest, **named)
 
-            trainer.train_lanes = spoiled  # type: ignore[method-assign]
+            trainer.train_lanes = faulty_train_lanes  # type: ignore[method-assign]
             trainer.cutter = None  # Turn off streamed training, so that all lanes go through `lanes`.
 
-    return PoisonedHost
+    return FaultyHost

@@ -1,4 +1,4 @@
-"""Damaged checkpoints are passed over or refused, never trusted; so is a changed scenario; what is finished stays."""
+"""`resume` skips damaged checkpoints and rejects an edited scenario. Finished runs stay intact."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.engine.checkpoint.local import write
-from fedsim.engine.run.run import Run, execute, resume
-from fedsim.store.database import Store
+from fedsim.engine.run.run import execute, resume
 from fedsim.study.verify import verify
 from fedsim.system.remote_folder import CheckpointURL
-from tests.faults.helpers import assert_as_undisturbed, scene, undisturbed
+from tests.engine.matrix import full_except
+from tests.faults.helpers import assert_as_undisturbed, build_scenario, notices, undisturbed
 
 pytestmark = pytest.mark.faults
 
 
-class Cut(BaseException):
-    """Stands for whatever ends a process."""
+class Crash(BaseException):
+    """Simulates the death of the process."""
 
 
-def cut_short(folder: Path, strategy: str = "fedstale", *, after: int = 8, **changes: Any) -> Path:
-    """Leave a run as a process leaves it that dies after a round: checkpoints of rounds 3 and 6."""
+def run_until_crash(folder: Path, strategy: str = "fedstale", *, after: int = 8, **changes: Any) -> Path:
+    """Return the folder of a run whose process died after round `after`. By default it has checkpoints 3 and 6."""
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("choose", after + 1):
-            raise Cut
+            raise Crash
 
-    with pytest.raises(Cut):
-        execute(read(scene(strategy, **changes), {}), out=folder, at=at)
+    with pytest.raises(Crash):
+        execute(read(build_scenario(strategy, **changes), {}), out=folder, at=at)
     (folder / "summary.json").unlink()
     return folder
 
@@ -95,37 +95,46 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], None], str]] = {
 
 
 @pytest.fixture(scope="module")
-def dead(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def crashed_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run folder whose process died after round 8."""
-    return cut_short(tmp_path_factory.mktemp("dead") / "run")
+    return run_until_crash(tmp_path_factory.mktemp("crashed_run") / "run")
 
 
 @pytest.mark.parametrize(
     "damage",
-    [pytest.param(name, marks=pytest.mark.full if re.search(r"at 0\.\d*[1-9]", name) else ()) for name in DAMAGES],
+    full_except(
+        DAMAGES,
+        "truncated memories",
+        "missing memories",
+        "truncated manifest",
+        "another run",
+        "another scenario",
+        "no state in the manifest",
+        "a flipped bit at 0.0",
+    ),
 )
-def test_damaged_checkpoint_falls_back_to_previous(damage: str, dead: Path, tmp_path: Path) -> None:
-    folder = copied(dead, tmp_path)
+def test_damaged_checkpoint_falls_back_to_previous(damage: str, crashed_run: Path, tmp_path: Path) -> None:
+    folder = copied(crashed_run, tmp_path)
     name, do, text = DAMAGES[damage]
     do(folder / "checkpoints" / "round-00000006" / name)
     run = resume(folder)
     assert_as_undisturbed(run, undisturbed("fedstale"))
-    told = [notice for notice in notices(run) if notice["kind"] == "checkpoint"]
-    assert len(told) == 1
-    assert told[0]["text"].startswith("checkpoint round-00000006 rejected: ")
-    assert text in told[0]["text"]
+    reported = [notice for notice in notices(run) if notice["kind"] == "checkpoint"]
+    assert len(reported) == 1
+    assert reported[0]["text"].startswith("checkpoint round-00000006 rejected: ")
+    assert text in reported[0]["text"]
 
 
-def test_missing_checkpoint_falls_back_to_previous(dead: Path, tmp_path: Path) -> None:
-    folder = copied(dead, tmp_path)
+def test_missing_checkpoint_falls_back_to_previous(crashed_run: Path, tmp_path: Path) -> None:
+    folder = copied(crashed_run, tmp_path)
     shutil.rmtree(folder / "checkpoints" / "round-00000006")
     assert_as_undisturbed(resume(folder), undisturbed("fedstale"))
 
 
 def test_resume_without_valid_checkpoint_changes_no_file(
-    dead: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    crashed_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = copied(dead, tmp_path)
+    folder = copied(crashed_run, tmp_path)
     for file in folder.glob("checkpoints/*/state.npz"):
         truncate(file)
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
@@ -136,9 +145,9 @@ def test_resume_without_valid_checkpoint_changes_no_file(
 
 
 def test_resume_with_deleted_checkpoints_exits_with_code_7(
-    dead: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    crashed_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = copied(dead, tmp_path)
+    folder = copied(crashed_run, tmp_path)
     shutil.rmtree(folder / "checkpoints")
     rows = (folder / "rounds.csv").read_bytes()
     assert main(["resume", str(folder), "--quiet"]) == 7
@@ -156,7 +165,7 @@ def test_resume_with_deleted_checkpoints_exits_with_code_7(
 )
 def test_checkpoints_work_at_urls_and_other_folders(kind: str, strategy: str, tmp_path: Path) -> None:
     place = kind.format(tmp_path)
-    folder = cut_short(tmp_path / "run", strategy, checkpoint={"every": 3, "keep": 2, "path": place})
+    folder = run_until_crash(tmp_path / "run", strategy, checkpoint={"every": 3, "keep": 2, "path": place})
     assert not (folder / "checkpoints").exists()
     store, root = fsspec.core.url_to_fs(place)
     (kept,) = store.ls(root, detail=False)
@@ -184,11 +193,11 @@ def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path)
 
     def cut(step: str) -> None:
         if step == "checkpoint.manifest":
-            raise Cut
+            raise Crash
 
     save(3)
     save(6)
-    with pytest.raises(Cut):
+    with pytest.raises(Crash):
         save(7, cut)
     assert place.list_names() == ["round-00000003", "round-00000006", "round-00000007"]
     save(9)
@@ -197,7 +206,7 @@ def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path)
 
 def test_damaged_remote_checkpoint_falls_back_to_previous(tmp_path: Path) -> None:
     place = f"local://{tmp_path}/kept"
-    folder = cut_short(tmp_path / "run", checkpoint={"every": 3, "path": place})
+    folder = run_until_crash(tmp_path / "run", checkpoint={"every": 3, "path": place})
     (file,) = (tmp_path / "kept").glob("*/round-00000006/node-1.rows.npy")
     flip(0.5)(file)
     assert_as_undisturbed(resume(folder), undisturbed("fedstale"))
@@ -205,31 +214,31 @@ def test_damaged_remote_checkpoint_falls_back_to_previous(tmp_path: Path) -> Non
 
 def test_unknown_url_scheme_is_rejected_before_start(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: ghost:// "):
-        fedsim.run(scene("fedavg", checkpoint={"every": 3, "path": "ghost://a"}), out=tmp_path / "run")
+        fedsim.run(build_scenario("fedavg", checkpoint={"every": 3, "path": "ghost://a"}), out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
-def test_resume_rejects_edited_scenario_and_lists_changes(dead: Path, tmp_path: Path) -> None:
-    folder = copied(dead, tmp_path)
+def test_resume_rejects_edited_scenario_and_lists_changes(crashed_run: Path, tmp_path: Path) -> None:
+    folder = copied(crashed_run, tmp_path)
     file = folder / "scenario.yaml"
     file.write_text(file.read_text().replace("beta: 0.5", "beta: 0.25").replace("seed: 4", "seed: 5"))
-    with pytest.raises(ScenarioError) as refused:
+    with pytest.raises(ScenarioError) as caught:
         resume(folder)
-    text = str(refused.value)
+    text = str(caught.value)
     assert "strategy.beta: was 0.5, now 0.25" in text
     assert "seed: was 4, now 5" in text
-    assert refused.value.exit_code == 2
+    assert caught.value.exit_code == 2
 
 
 def test_resume_can_add_but_not_remove_rounds(tmp_path: Path) -> None:
-    short = fedsim.run(scene("fedstale", rounds=7), out=tmp_path / "run")
+    short = fedsim.run(build_scenario("fedstale", rounds=7), out=tmp_path / "run")
     with pytest.raises(ScenarioError, match=r"^--rounds \d+: "):
         resume(short.folder, rounds=6)
     assert_as_undisturbed(resume(short.folder, rounds=12), undisturbed("fedstale"))
 
 
-def test_changed_software_warns_or_fails_with_strict(dead: Path, tmp_path: Path) -> None:
-    folder = copied(dead, tmp_path)
+def test_changed_software_warns_or_fails_with_strict(crashed_run: Path, tmp_path: Path) -> None:
+    folder = copied(crashed_run, tmp_path)
     for manifest in folder.glob("checkpoints/*/manifest.json"):
         content = json.loads(manifest.read_text())
         edit("versions", {**content["versions"], "torch": "1.0", "threads": "2"})(manifest)
@@ -273,13 +282,8 @@ def test_verify_names_differences(tmp_path: Path, capsys: pytest.CaptureFixture[
         "".join([*rows[:11], ",".join([*cells[:place], "9", *cells[place + 1 :]]), rows[12]])
     )
     edit("params_sha256", "f" * 64)(folder / "summary.json")
-    assert len(verify(folder).differences) == 4  # two files that are not as they were, and what differs in them
+    assert len(verify(folder).differences) == 4  # Each of the two files has a wrong checksum and a wrong value.
     assert main(["verify", str(folder)]) == 1
-    told = capsys.readouterr().out
-    assert "params_sha256: was ffff" in told
-    assert "round 11, train_loss: was 9, is " in told
-
-
-def notices(run: Run) -> list[dict[str, object]]:
-    with Store(run.store, create=False) as store:
-        return store.notices(run.id)
+    reported = capsys.readouterr().out
+    assert "params_sha256: was ffff" in reported
+    assert "round 11, train_loss: was 9, is " in reported

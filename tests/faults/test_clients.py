@@ -1,4 +1,4 @@
-"""Clients that raise, hang, or return nonsense: named and fatal, or left out as if they had never been invited."""
+"""A client that raises, hangs or returns NaN stops the run, or is dropped as if it had been absent."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,8 @@ from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
 from fedsim.participation.faults import FAULTS
 from fedsim.store.database import Store
-from tests.faults.helpers import scene
+from tests.engine.matrix import full_except
+from tests.faults.helpers import build_scenario
 
 pytestmark = pytest.mark.faults
 
@@ -32,10 +34,10 @@ COHORTS = [[0, 3, 4, 8, 11], [1, 2, 4, 9, 17, 19], [4, 5, 7, 16], [0, 4, 6, 12, 
 BAD, ROUND = 4, 3
 
 
-def world(strategy: str, cohorts: list[list[int]]) -> dict[str, Any]:
+def build_scheduled_scenario(strategy: str, cohorts: list[list[int]]) -> dict[str, Any]:
     named = {"name": "fedstale", "probabilities": [0.4] * 20} if strategy == "fedstale" else {"name": strategy}
     participation = {"kind": "schedule", "cohorts": cohorts}
-    return scene("fedavg") | {"strategy": named, "participation": participation, "rounds": 8, "client": WORK}
+    return build_scenario("fedavg") | {"strategy": named, "participation": participation, "rounds": 8, "client": WORK}
 
 
 BOOM = """
@@ -76,99 +78,105 @@ def returns_another_shape(result: LaneResult) -> LaneResult:
     return replace(result, deltas=np.concatenate([result.deltas, result.deltas], axis=1))
 
 
-MISDEEDS: dict[str, tuple[Callable[[LaneResult], LaneResult], str, type[FedsimError], str]] = {
+CLIENT_FAULTS: dict[str, tuple[Callable[[LaneResult], LaneResult], str, type[FedsimError], str]] = {
     "raises": (raises, "raised", ClientError, "the client's disk is empty"),
     "hangs": (sleeps, "timeout", ClientError, "client.timeout_s"),
     "returns NaN": (returns(np.nan), "non-finite", NonFiniteError, "1 of 650 entries"),
     "returns infinity": (returns(np.inf), "non-finite", NonFiniteError, "1 of 650 entries"),
 }
-EVERY = [pytest.param(deed, marks=pytest.mark.full if deed == "returns infinity" else ()) for deed in MISDEEDS]
+EVERY = [pytest.param(fault, marks=pytest.mark.full if fault == "returns infinity" else ()) for fault in CLIENT_FAULTS]
 
 
 @pytest.fixture
 def misbehave(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[LaneResult], LaneResult]], None]:
-    """Have the bad client do something in the bad round."""
+    """Return a function that makes the client `BAD` misbehave in the round `ROUND`."""
 
-    def install(deed: Callable[[LaneResult], LaneResult]) -> None:
+    def install(fault: Callable[[LaneResult], LaneResult]) -> None:
         lanes = Trainer.train_lanes
 
-        def spoiled(self: Trainer, params: Any, clients: Any, round: int, **options: Any) -> Iterator[LaneResult]:
+        def faulty_train_lanes(
+            self: Trainer, params: Any, clients: Any, round: int, **options: Any
+        ) -> Iterator[LaneResult]:
             for result in lanes(self, params, clients, round, **options):
-                yield deed(result) if round == ROUND and BAD in result.clients else result
+                yield fault(result) if round == ROUND and BAD in result.clients else result
 
-        monkeypatch.setattr(Trainer, "train_lanes", spoiled)
-        monkeypatch.setattr(
-            LaneSplitter, "split_into_lanes", lambda *_: []
-        )  # no common stream: lanes come from there alone
+        monkeypatch.setattr(Trainer, "train_lanes", faulty_train_lanes)
+        # Turn off training across nodes, so that all clients go through `train_lanes`.
+        monkeypatch.setattr(LaneSplitter, "split_into_lanes", lambda *_: [])
 
     return install
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "fedstale", "gossip"])
-@pytest.mark.parametrize("deed", EVERY)
+@pytest.mark.parametrize(
+    ("fault", "strategy"), full_except(product(CLIENT_FAULTS, ["fedavg", "fedstale", "gossip"]), 0, 4, 7, 8)
+)
 def test_dropped_client_equals_absent_client(
-    deed: str, strategy: str, misbehave: Callable[[Any], None], tmp_path: Path
+    fault: str, strategy: str, misbehave: Callable[[Any], None], tmp_path: Path
 ) -> None:
-    do, kind, _, text = MISDEEDS[deed]
-    # a delta is judged when its whole lane has trained, and the last bits of a client depend on its company there
+    misbehavior, kind, _, text = CLIENT_FAULTS[fault]
+    # A delta is checked after its whole lane has trained, and its rounding depends on the other clients in that lane.
     client = WORK | ({"lane": 1} if kind == "non-finite" else {})
-    absent = fedsim.run(world(strategy, masked()) | {"client": client}, out=tmp_path / "absent")
-    misbehave(do)
-    client |= {"timeout_s": 1.0} if deed == "hangs" else {}
-    run = fedsim.run(world(strategy, COHORTS) | {"client": client, "on_client_error": "drop"}, out=tmp_path / "run")
+    absent = fedsim.run(build_scheduled_scenario(strategy, masked()) | {"client": client}, out=tmp_path / "absent")
+    misbehave(misbehavior)
+    client |= {"timeout_s": 1.0} if fault == "hangs" else {}
+    run = fedsim.run(
+        build_scheduled_scenario(strategy, COHORTS) | {"client": client, "on_client_error": "drop"},
+        out=tmp_path / "run",
+    )
     assert run.summary["params_sha256"] == absent.summary["params_sha256"]
     assert run.final == absent.final
     crashed = run.rounds.query("metric == 'num_crashed'").set_index("round")["value"]
     assert crashed[crashed > 0].to_dict() == {ROUND: 1.0}
     assert not run.rounds["value"].isna().any()
     with opened(run) as store:
-        (told,) = [notice for notice in store.notices(run.id) if notice["client"] is not None]
-    assert (told["round"], told["client"], told["kind"]) == (ROUND, BAD, kind)
-    assert text in told["text"]
+        (reported,) = [notice for notice in store.notices(run.id) if notice["client"] is not None]
+    assert (reported["round"], reported["client"], reported["kind"]) == (ROUND, BAD, kind)
+    assert text in reported["text"]
 
 
-@pytest.mark.parametrize("deed", EVERY)
+@pytest.mark.parametrize("fault", EVERY)
 def test_failed_client_stops_run_by_default(
-    deed: str, misbehave: Callable[[Any], None], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    fault: str, misbehave: Callable[[Any], None], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    do, _, error, text = MISDEEDS[deed]
-    misbehave(do)
-    client = WORK | ({"timeout_s": 1.0} if deed == "hangs" else {})
+    misbehavior, _, error, text = CLIENT_FAULTS[fault]
+    misbehave(misbehavior)
+    client = WORK | ({"timeout_s": 1.0} if fault == "hangs" else {})
     with pytest.raises(error) as stopped:
-        fedsim.run(world("fedstale", COHORTS) | {"client": client}, out=tmp_path / "run")
+        fedsim.run(build_scheduled_scenario("fedstale", COHORTS) | {"client": client}, out=tmp_path / "run")
     assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: ")
     assert text in str(stopped.value)
     assert "`on_client_error: drop`" in str(stopped.value)
     assert stopped.value.exit_code == (6 if error is NonFiniteError else 3)
-    if deed == "raises":
+    if fault == "raises":
         assert f"{__file__}:" in str(stopped.value)
 
 
 def test_update_of_wrong_shape_is_dropped(misbehave: Callable[[Any], None], tmp_path: Path) -> None:
     misbehave(returns_another_shape)
-    run = fedsim.run(world("fedstale", COHORTS) | {"on_client_error": "drop"}, out=tmp_path / "run")
+    run = fedsim.run(build_scheduled_scenario("fedstale", COHORTS) | {"on_client_error": "drop"}, out=tmp_path / "run")
     with opened(run) as store:
-        told = [notice for notice in store.notices(run.id) if notice["client"] is not None]
-    assert {notice["kind"] for notice in told} == {"shape"}
-    assert BAD in {notice["client"] for notice in told}
-    assert "shape (1300,), expected (650,)" in told[0]["text"]
+        reported = [notice for notice in store.notices(run.id) if notice["client"] is not None]
+    assert {notice["kind"] for notice in reported} == {"shape"}
+    assert BAD in {notice["client"] for notice in reported}
+    assert re.search(r"\(1300,\).*\(650,\)", reported[0]["text"])
 
 
-def test_fault_counts_match_injected_faults(tmp_path: Path) -> None:
+@pytest.mark.parametrize("rounds", full_except([200, 1000], 0))
+def test_fault_counts_match_injected_faults(rounds: int, tmp_path: Path) -> None:
     faults = {"crash": 0.05, "message_loss": 0.05, "nan": 0.05}
-    scenario = scene(
-        "fedstale", rounds=1000, faults=faults, on_client_error="drop", checkpoint=None, evaluate={"every": 1000}
+    scenario = build_scenario(
+        "fedstale", rounds=rounds, faults=faults, on_client_error="drop", checkpoint=None, evaluate={"every": 1000}
     )
     run = fedsim.run(scenario, out=tmp_path / "run")
-    assert (run.status, run.summary["rounds"]) == ("completed", 1000)
+    assert (run.status, run.summary["rounds"]) == ("completed", rounds)
     table = run.rounds.pivot_table(index="round", columns="metric", values="value", aggfunc=list)
     assert table.drop(index=0).notna()["cohort_size"].all()
     wide = run.rounds.pivot(index="round", columns="metric", values="value").drop(index=0)
     experiment = build(read(scenario, {}))
     for round, row in wide.iterrows():
         invited = experiment.process.cohort(int(round))
-        struck = experiment.scenario.faults.events(experiment.scenario.seed, int(round), invited)
-        crash, loss, nan = (int(struck[kind].sum()) for kind in FAULTS)
+        injected = experiment.scenario.faults.events(experiment.scenario.seed, int(round), invited)
+        crash, loss, nan = (int(injected[kind].sum()) for kind in FAULTS)
         assert row["num_invited"] == len(invited)
         assert row["num_crashed"] == crash + nan
         assert row["num_lost"] == loss
@@ -180,9 +188,7 @@ def test_fault_counts_match_injected_faults(tmp_path: Path) -> None:
         assert sum(notice["client"] is not None for notice in store.notices(run.id)) == failed
 
 
-def test_diverged_run_exits_with_code_6_and_keeps_rows(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_diverged_run_exits_with_code_6_and_keeps_rows(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "s.yaml").write_text(BOOM)
     folder = tmp_path / "run"
     assert main(["run", str(tmp_path / "s.yaml"), "--out", str(folder), "--quiet"]) == 6

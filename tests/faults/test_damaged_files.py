@@ -1,4 +1,4 @@
-"""What happens to a run's files from outside is told: a damage after its end, a removal while it goes on."""
+"""fedsim detects files that are damaged after a run has ended, and files that are removed while it trains."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def folder(whole: Path, tmp_path: Path) -> Path:
-    """Return a copy of it, to be damaged."""
+    """Return a copy of the finished run's folder, which the test may damage."""
     return shutil.copytree(whole, tmp_path / "run")
 
 
-def meddling(folder: Path, damage: Damage) -> Callable[[str, int], None]:
-    """Return what damages a run's surroundings before its third round."""
+def damage_after_round_2(folder: Path, damage: Damage) -> Callable[[str, int], None]:
+    """Return an `on_phase` hook that applies `damage` to the run folder in round 2, after the model update."""
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("record", 2):
@@ -68,9 +68,7 @@ def test_stale_lock_does_not_hide_damage(folder: Path) -> None:
     assert main(["verify", str(folder)]) == 1
 
 
-def test_verify_does_not_claim_equal_files_without_checksums(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_verify_does_not_claim_equal_files_without_checksums(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "summary.json").unlink()
     (folder / ".lock").touch()
     assert main(["verify", str(folder)]) == 0
@@ -78,18 +76,14 @@ def test_verify_does_not_claim_equal_files_without_checksums(
 
 
 @pytest.mark.parametrize("name", [".run.json", "scenario.yaml", "rounds.csv", "params.npz", "summary.json"])
-def test_verify_names_missing_file(
-    folder: Path, name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_verify_names_missing_file(folder: Path, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / name).unlink()
     assert main(["verify", str(folder)]) == 1
     assert f"{name}: is missing" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"\xff\xfe", b"[]", b'{"rounds": "x"}', b"[" * 100_000])
-def test_resume_rejects_damaged_summary(
-    folder: Path, content: bytes, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_resume_rejects_damaged_summary(folder: Path, content: bytes, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "summary.json").write_bytes(content)
     assert main(["resume", str(folder)]) == 2
     assert "damaged" in capsys.readouterr().err
@@ -113,10 +107,10 @@ def test_corrupt_cell_is_detected_and_round_is_retrained(folder: Path, round: in
         assert len(rows.read_text().splitlines()) == 7
 
 
-@pytest.mark.parametrize("word", ["Infinity", "1e400", "[" * 100_000, '"x"'])
-def test_invalid_manifest_falls_back_to_previous_checkpoint(folder: Path, word: str) -> None:
+@pytest.mark.parametrize("value", ["Infinity", "1e400", "[" * 100_000, '"x"'])
+def test_invalid_manifest_falls_back_to_previous_checkpoint(folder: Path, value: str) -> None:
     manifest = folder / "checkpoints" / "round-00000004" / "manifest.json"
-    manifest.write_text(manifest.read_text().replace('"round": 4', f'"round": {word}'))
+    manifest.write_text(manifest.read_text().replace('"round": 4', f'"round": {value}'))
     assert main(["resume", str(folder), "--rounds", "6", "--quiet"]) == 0
 
 
@@ -147,7 +141,7 @@ def test_database_deleted_during_run_is_refilled(tmp_path: Path, names: str) -> 
         for path in tmp_path.glob(names):
             path.unlink()
 
-    run = execute(read(SCENARIO, {}), out=folder, at=meddling(folder, damage))
+    run = execute(read(SCENARIO, {}), out=folder, at=damage_after_round_2(folder, damage))
     with Store(run.store, create=False) as store:
         assert {row[1] for row in store.values([run.id], ["cohort_size"])} == {1, 2, 3, 4}
         assert [(row.status, row.round) for row in store.runs()] == [("completed", 4)]
@@ -155,7 +149,9 @@ def test_database_deleted_during_run_is_refilled(tmp_path: Path, names: str) -> 
 
 def test_rounds_csv_deleted_during_run_is_rewritten(tmp_path: Path, whole: Path) -> None:
     folder = tmp_path / "run"
-    run = execute(read(SCENARIO, {}), out=folder, at=meddling(folder, lambda _: (folder / "rounds.csv").unlink()))
+    run = execute(
+        read(SCENARIO, {}), out=folder, at=damage_after_round_2(folder, lambda _: (folder / "rounds.csv").unlink())
+    )
     assert [line.split(",")[0] for line in (folder / "rounds.csv").read_text().splitlines()[1:]] == list("1234")
     with Store(run.store, create=False) as store:
         assert [notice["kind"] for notice in store.notices(run.id)] == ["folder"]
@@ -164,12 +160,10 @@ def test_rounds_csv_deleted_during_run_is_rewritten(tmp_path: Path, whole: Path)
 @pytest.mark.parametrize(
     ("damage", "error"), [(lambda f: (f / ".lock").unlink(), LockedError), (shutil.rmtree, DiskError)]
 )
-def test_deleting_lock_or_folder_stops_run(
-    tmp_path: Path, damage: Damage, error: type[Exception]
-) -> None:
+def test_deleting_lock_or_folder_stops_run(tmp_path: Path, damage: Damage, error: type[Exception]) -> None:
     folder = tmp_path / "run"
     with pytest.raises(error, match="was removed"):
-        execute(read({**SCENARIO, "checkpoint": None}, {}), out=folder, at=meddling(folder, damage))
+        execute(read({**SCENARIO, "checkpoint": None}, {}), out=folder, at=damage_after_round_2(folder, damage))
 
 
 def test_resume_warns_about_altered_rounds_csv(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

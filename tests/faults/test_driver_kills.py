@@ -11,16 +11,18 @@ from typing import Any
 
 import pytest
 
+import fedsim
 from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
-from tests.faults.helpers import assert_as_undisturbed, scene, undisturbed
+from tests.buffered.test_reproducibility import ASYNCHRONOUS, CASES, read_results
+from tests.faults.helpers import assert_as_undisturbed, build_scenario, undisturbed
 
 pytestmark = pytest.mark.faults
 
 PHASES = ("choose", "send", "collect", "step", "record", "save")
 WRITING = ("checkpoint.open", "checkpoint.nodes", "checkpoint.manifest", "checkpoint.rename", "checkpoint.prune")
-QUICK = ("collect", "save", "checkpoint.nodes", "checkpoint.manifest", "checkpoint.rename")
-"""The other points are marked `full`. The test with twelve kills also strikes each of them once."""
+QUICK = (("fedstale", "checkpoint.rename"), ("gossip", "checkpoint.nodes"))
+"""The other cases are marked `full`. The test with a kill in every round also covers each point once."""
 Killed = Callable[[dict[str, Any], Path, list[tuple[str, int]]], Run]
 
 
@@ -47,28 +49,36 @@ def killed() -> Iterator[Killed]:
 @pytest.mark.parametrize(
     ("strategy", "point"),
     [
-        *(
-            pytest.param("fedstale", point, marks=() if point in QUICK else pytest.mark.full)
-            for point in (*PHASES, *WRITING)
-        ),
-        *(("gossip", point) for point in ("collect", "record", "checkpoint.nodes", "checkpoint.rename")),
+        pytest.param(*case, marks=() if case in QUICK else pytest.mark.full)
+        for case in (
+            *(("fedstale", point) for point in (*PHASES, *WRITING)),
+            *(("gossip", point) for point in ("collect", "record", "checkpoint.nodes", "checkpoint.rename")),
+        )
     ],
 )
 def test_run_killed_twice_resumes_with_identical_results(
     strategy: str, point: str, killed: Killed, tmp_path: Path
 ) -> None:
     kills = [(point, 6), (point, 6 if point in PHASES else 9)]
-    run = killed(scene(strategy), tmp_path / "run", kills)
+    run = killed(build_scenario(strategy), tmp_path / "run", kills)
     assert_as_undisturbed(run, undisturbed(strategy))
 
 
+def test_buffered_run_killed_with_jobs_in_flight_resumes_identically(killed: Killed, tmp_path: Path) -> None:
+    scenario = ASYNCHRONOUS | CASES["ca2fl"] | {"checkpoint": {"every": 3}}
+    resumed = killed(scenario, tmp_path / "killed", [("step", 8)])
+    assert read_results(resumed) == read_results(fedsim.run(scenario, out=tmp_path / "whole"))
+
+
 def test_run_killed_before_first_checkpoint_restarts(killed: Killed, tmp_path: Path) -> None:
-    run = killed(scene("fedstale"), tmp_path / "run", [(point, 1 + place % 3) for place, point in enumerate(PHASES)])
+    run = killed(
+        build_scenario("fedstale"), tmp_path / "run", [(point, 1 + place % 3) for place, point in enumerate(PHASES)]
+    )
     assert_as_undisturbed(run, undisturbed("fedstale"))
 
 
 def test_run_killed_in_every_round_gives_identical_results(killed: Killed, tmp_path: Path) -> None:
-    scenario = scene("fedstale", checkpoint={"every": 1, "keep": 1})
+    scenario = build_scenario("fedstale", checkpoint={"every": 1, "keep": 1})
     kills = [((*PHASES, *WRITING)[round % 11], round) for round in range(1, 13)]
     run = killed(scenario, tmp_path / "run", kills)
     assert_as_undisturbed(run, undisturbed("fedstale"))

@@ -1,4 +1,4 @@
-"""A run that a signal cut short ends as the undisturbed one once it is resumed, whatever its strategy keeps."""
+"""A run that is interrupted by a signal and then resumed gives the same results as an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -55,9 +55,7 @@ def test_resume_after_interrupt_gives_identical_results(strategy: str, phase: st
         assert resumed.summary[key] == straight.summary[key], key
 
 
-def test_checkpoint_without_flower_strategy_state_is_ignored(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_checkpoint_without_flower_strategy_state_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = read(SCENARIO | {"strategy": STRATEGIES["stock"]}, {})
 
     def at(*reached: Any) -> None:
@@ -65,7 +63,7 @@ def test_checkpoint_without_flower_strategy_state_is_ignored(
             signal.raise_signal(signal.SIGINT)
 
     with monkeypatch.context() as earlier:
-        earlier.setattr(Stock, "resumable", True)  # as versions before had it
+        earlier.setattr(Stock, "resumable", True)  # Earlier releases wrote such checkpoints.
         with pytest.raises(Stopped):
             execute(scenario, out=tmp_path / "cut", at=at)
     assert list((tmp_path / "cut").glob("checkpoints/*"))
@@ -73,9 +71,7 @@ def test_checkpoint_without_flower_strategy_state_is_ignored(
     assert resumed.summary["params_sha256"] == straight.summary["params_sha256"]
 
 
-def test_host_lost_after_last_round_still_gives_final_models(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_host_lost_after_last_round_still_gives_final_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario, each, asked = read(SCENARIO | {"strategy": STRATEGIES["gossip"]}, {}), SerialGrid.call_nodes, []
 
     def lost_once(grid: SerialGrid, method: str, arguments: Any) -> Any:
@@ -91,11 +87,11 @@ def test_host_lost_after_last_round_still_gives_final_models(
 
 
 def test_evaluation_is_reported_after_interrupted_wait() -> None:
-    under_way, told = Mock(), Mock()
+    under_way, report = Mock(), Mock()
     under_way.result.side_effect = [Stopped(signal.SIGINT), ({"test_loss": 1.0}, 0.1)]
-    loop = Mock(_evaluations=[(4, under_way)], report_evaluation=told, signals=StopSignals())
+    loop = Mock(_evaluations=[(4, under_way)], report_evaluation=report, signals=StopSignals())
     with pytest.raises(Stopped):
         ServerLoop.report_evaluations(loop, wait=True)
     ServerLoop.report_evaluations(loop, wait=True)
-    told.assert_called_once_with(4, {"test_loss": 1.0}, 0.1)
+    report.assert_called_once_with(4, {"test_loss": 1.0}, 0.1)
     assert not loop._evaluations

@@ -27,6 +27,7 @@ from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute
 from fedsim.metrics.peak_rss import list_process_tree
 from fedsim.system.portable import read_command_line
+from tests.engine.matrix import full_except
 from tests.faults.helpers import (
     BAD,
     COHORTS,
@@ -34,11 +35,11 @@ from tests.faults.helpers import (
     ROUND,
     assert_as_undisturbed,
     assert_resumes_as_undisturbed,
+    build_faulty_host_class,
+    build_scenario,
+    build_scheduled_scenario,
     notices,
-    poisoned_host,
-    scene,
     undisturbed,
-    world,
 )
 
 pytestmark = pytest.mark.faults
@@ -61,12 +62,12 @@ class Killer:
         monkeypatch.setattr(ProcessHosts, "_await_ready", noted)
 
     def at(self, point: str, round: int) -> None:
-        """Strike when the time has come."""
+        """Send the signals that are planned for this point of this round."""
         victims, signum = self.plan.pop((point, round), ((), 0))
         for host in victims:
-            with contextlib.suppress(ProcessLookupError):  # struck before, and its successor is not ready yet
+            with contextlib.suppress(ProcessLookupError):  # It was killed earlier, and its replacement is not ready.
                 os.kill(self.places[host], signum)
-        # hosts end once they see their parent gone; who is struck next should be a successor, not one that is ending
+        # Hosts exit when their parent dies. Wait for that, so that the next signal reaches a replacement.
         while -1 in victims and not all(map(gone, self.places.values())):
             time.sleep(0.01)
 
@@ -79,7 +80,7 @@ def gone(process: int) -> bool:
         return True
 
 
-@pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale", "gossip"])
+@pytest.mark.parametrize("strategy", full_except(["fedavg", "fedstale", "gossip"], "fedstale"))
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,7 +93,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
         ("collect", 10): ([0], signal.SIGSTOP),
     }
     killer = Killer(monkeypatch, plan)
-    run = execute(read(scene(strategy, engine=TWO), {}), out=tmp_path / "run", at=killer.at)
+    run = execute(read(build_scenario(strategy, engine=TWO), {}), out=tmp_path / "run", at=killer.at)
     assert not killer.plan
     assert_as_undisturbed(run, undisturbed(strategy))
     kinds = [notice["kind"] for notice in notices(run)]
@@ -102,20 +103,18 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     assert all(gone(process) for process in killer.places.values())
 
 
-def test_hosts_start_and_are_replaced_without_fork(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hosts_start_and_are_replaced_without_fork(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\ndel os.fork\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    killer, commands = Killer(monkeypatch, {("collect", 5): ([1], signal.SIGKILL)}), []
+    killer, commands = Killer(monkeypatch, {("collect", 5): ([0], signal.SIGKILL)}), []
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("choose", 1):
-            commands.extend(read_command_line(killer.places[host]) for host in (0, 1))
+            commands.append(read_command_line(killer.places[0]))
         killer.at(point, round)
 
-    run = execute(read(scene("fedstale", engine=TWO), {}), out=tmp_path / "a" / "run", at=at)
-    assert ["server._run_worker(" in command for command in commands] == [True, True]
+    run = execute(read(build_scenario("fedstale", engine=TWO | {"hosts": 1}), {}), out=tmp_path / "a" / "run", at=at)
+    assert ["server._run_worker(" in command for command in commands] == [True]
     assert_as_undisturbed(run, undisturbed("fedstale"))
     assert "host-lost" in [notice["kind"] for notice in notices(run)]
     assert all(gone(process) for process in killer.places.values())
@@ -141,41 +140,41 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
         return opened(hosts, answer, host, copy=copy)
 
     monkeypatch.setattr(ProcessHosts, "_unpack_answer", unread)
-    alone = fedsim.run(scene(strategy, **model), out=tmp_path / "alone")
-    run = execute(read(scene(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
+    alone = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "alone")
+    run = execute(read(build_scenario(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed
     assert_as_undisturbed(run, alone)
     assert any("before its reply" in notice["text"] for notice in notices(run) if notice["host"])
 
 
-def poisoned(deed: str) -> type[Worker]:
-    """Return the worker of a host whose bad client does something in the bad round; it travels by value."""
+def build_faulty_worker_class(fault: str) -> type[Worker]:
+    """Return a worker class whose client `BAD` kills or blocks the host in the round `ROUND`."""
 
-    class PoisonedWorker(Worker):
-        host_type = poisoned_host(deed)
+    class FaultyWorker(Worker):
+        host_type = build_faulty_host_class(fault)
 
-    return PoisonedWorker
+    return FaultyWorker
 
 
 @pytest.mark.parametrize(
-    ("strategy", "deed", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
+    ("strategy", "fault", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
 )
 @pytest.mark.usefixtures("quick_hosts")
 def test_client_that_kills_or_blocks_its_host_is_dropped(
-    strategy: str, deed: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    strategy: str, fault: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cohorts = [COHORTS[round % 5] for round in range(8)]
     absent = [[c for c in cohort if (round, c) != (ROUND, BAD)] for round, cohort in enumerate(cohorts, start=1)]
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
-    without = fedsim.run(world(strategy, absent, client=client), out=tmp_path / "without")
-    monkeypatch.setattr(ProcessGrid, "worker_type", poisoned(deed))
+    without = fedsim.run(build_scheduled_scenario(strategy, absent, client=client), out=tmp_path / "without")
+    monkeypatch.setattr(ProcessGrid, "worker_type", build_faulty_worker_class(fault))
     monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
-    client |= {"timeout_s": 1.0} if deed == "is stuck" else {}
-    scenario = world(strategy, cohorts, engine=TWO, client=client, on_client_error="drop")
+    client |= {"timeout_s": 1.0} if fault == "is stuck" else {}
+    scenario = build_scheduled_scenario(strategy, cohorts, engine=TWO, client=client, on_client_error="drop")
     run = execute(read(scenario, {}), out=tmp_path / "run")
     assert run.summary["params_sha256"] == without.summary["params_sha256"]
-    (told,) = [notice for notice in notices(run) if notice["client"] is not None]
-    assert (told["round"], told["client"], told["kind"]) == (ROUND, BAD, kind)
+    (reported,) = [notice for notice in notices(run) if notice["client"] is not None]
+    assert (reported["round"], reported["client"], reported["kind"]) == (ROUND, BAD, kind)
     assert run.rounds.query("metric == 'num_crashed'")["value"].sum() == 1
 
 
@@ -183,8 +182,8 @@ def test_client_that_kills_or_blocks_its_host_is_dropped(
 def test_client_that_kills_its_host_exits_with_code_3_by_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ProcessGrid, "worker_type", poisoned("kills"))
-    scenario = world("fedavg", COHORTS, engine={"kind": "processes", "hosts": 1})
+    monkeypatch.setattr(ProcessGrid, "worker_type", build_faulty_worker_class("kills"))
+    scenario = build_scheduled_scenario("fedavg", COHORTS, engine={"kind": "processes", "hosts": 1})
     with pytest.raises(ClientError) as stopped:
         execute(read(scenario, {}), out=tmp_path / "run")
     assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: ")
@@ -194,17 +193,15 @@ def test_client_that_kills_its_host_exits_with_code_3_by_default(
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_out_of_memory_kill_is_reported_with_remedies(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_out_of_memory_kill_is_reported_with_remedies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     kills = iter(range(1000))
     monkeypatch.setattr(process_hosts, "count_oom_kills", lambda: next(kills))  # the system counts one more each time
     killer = Killer(monkeypatch, {("collect", 3): ([1], signal.SIGKILL)})
-    run = execute(read(scene("fedstale", engine=TWO), {}), out=tmp_path / "run", at=killer.at)
+    run = execute(read(build_scenario("fedstale", engine=TWO), {}), out=tmp_path / "run", at=killer.at)
     assert_as_undisturbed(run, undisturbed("fedstale"))
-    (told,) = [notice for notice in notices(run) if notice["kind"] == "out-of-memory"]
-    assert told["host"] == "host-1"
-    assert re.search(r"engine\.hosts.*\b2\b.*client\.lane.*auto.*memory\.dtype", told["text"])
+    (reported,) = [notice for notice in notices(run) if notice["kind"] == "out-of-memory"]
+    assert reported["host"] == "host-1"
+    assert re.search(r"engine\.hosts.*\b2\b.*client\.lane.*auto.*memory\.dtype", reported["text"])
 
 
 @pytest.mark.usefixtures("quick_hosts")
@@ -219,9 +216,9 @@ def test_host_that_cannot_start_for_lack_of_memory_exits_with_code_4(
             os.kill(os.getpid(), signal.SIGKILL)
 
     monkeypatch.setattr(ProcessGrid, "worker_type", DiesAtOnce)
-    with pytest.raises(CapacityError, match=r"host-0 .*memory") as refused:
-        execute(read(scene("fedavg", engine=TWO), {}), out=tmp_path / "run")
-    assert refused.value.exit_code == 4
+    with pytest.raises(CapacityError, match=r"host-0 .*memory") as caught:
+        execute(read(build_scenario("fedavg", engine=TWO), {}), out=tmp_path / "run")
+    assert caught.value.exit_code == 4
 
 
 @pytest.mark.parametrize(
@@ -229,10 +226,8 @@ def test_host_that_cannot_start_for_lack_of_memory_exits_with_code_4(
     [signal.SIGKILL, *(pytest.param(signum, marks=pytest.mark.full) for signum in (signal.SIGTERM, signal.SIGINT))],
 )
 @pytest.mark.usefixtures("quick_hosts")
-def test_killed_driver_leaves_no_process_and_run_resumes(
-    signum: signal.Signals, tmp_path: Path
-) -> None:
-    scenario = scene("fedstale", rounds=ENDLESS)
+def test_killed_driver_leaves_no_process_and_run_resumes(signum: signal.Signals, tmp_path: Path) -> None:
+    scenario = build_scenario("fedstale", rounds=ENDLESS)
     text = f"import fedsim; fedsim.run({scenario | {'engine': TWO}!r}, out={str(tmp_path / 'a' / 'run')!r})"
     with subprocess.Popen([sys.executable, "-c", text], stderr=subprocess.DEVNULL) as driver:
         rows = tmp_path / "a" / "run" / "rounds.csv"

@@ -14,7 +14,14 @@ import pytest
 from benchmarks.victims import CODES, Command, as_documented, environment, until
 from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
-from tests.faults.helpers import ENDLESS, assert_as_undisturbed, assert_resumes_as_undisturbed, scene, undisturbed
+from tests.engine.matrix import full_except
+from tests.faults.helpers import (
+    ENDLESS,
+    assert_as_undisturbed,
+    assert_resumes_as_undisturbed,
+    build_scenario,
+    undisturbed,
+)
 
 pytestmark = [
     pytest.mark.faults,
@@ -41,7 +48,7 @@ def start() -> Iterator[Callable[..., Command]]:
 
 
 def holders(folder: str) -> set[str]:
-    """Processes that have a file of a folder open: some of Ray's write their titles over their environment."""
+    """Return the processes that have a file in `folder` open. Ray overwrites the environment of some processes."""
     found = set()
     for place in Path("/proc").glob("[0-9]*/fd/*"):
         try:
@@ -87,7 +94,7 @@ def assert_nothing_left(command: Command, session: str) -> None:
 
 
 def assert_closed_to_others(command: Command) -> None:
-    """Its session refuses who has not its token, and nothing of it listens outside the machine."""
+    """Assert that the command's Ray session rejects calls without its token, and listens only on loopback."""
     processes = command.descendants()
     listening = listeners(processes)
     assert listening
@@ -97,9 +104,9 @@ def assert_closed_to_others(command: Command) -> None:
     token = next(tokens(processes))
     with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
         ask = channel.unary_unary("/ray.rpc.NodeInfoGcsService/GetAllNodeInfo")
-        for strange in ((), (("authorization", f"Bearer {'0' * 64}"),)):
+        for metadata in ((), (("authorization", f"Bearer {'0' * 64}"),)):
             with pytest.raises(grpc.RpcError) as refused:
-                ask(b"", timeout=120, metadata=strange)
+                ask(b"", timeout=120, metadata=metadata)
             assert refused.value.code() == grpc.StatusCode.UNAUTHENTICATED
         assert ask(b"", timeout=120, metadata=(("authorization", f"Bearer {token}"),))
     assert not any(token in line for line in processes.values())
@@ -107,12 +114,12 @@ def assert_closed_to_others(command: Command) -> None:
 
 @pytest.mark.parametrize(
     "victim",
-    [victim if victim in ("driver", "raylet") else pytest.param(victim, marks=pytest.mark.full) for victim in CODES],
+    full_except(CODES, "driver"),
 )
 def test_killed_ray_process_leaves_nothing_behind_and_run_resumes(
     victim: str, start: Callable[..., Command], tmp_path: Path
 ) -> None:
-    command = start(tmp_path / "a", scene("fedstale", rounds=ENDLESS, engine={"kind": "ray", "hosts": 1}))
+    command = start(tmp_path / "a", build_scenario("fedstale", rounds=ENDLESS, engine={"kind": "ray", "hosts": 1}))
     assert until(lambda: command.rounds() >= 5)
     session = command.session()
     if victim == "driver":
@@ -131,7 +138,7 @@ def test_killed_ray_process_leaves_nothing_behind_and_run_resumes(
 
 @pytest.mark.full
 def test_ray_session_of_flower_engine_needs_token(start: Callable[..., Command], tmp_path: Path) -> None:
-    command = start(tmp_path / "a", scene("fedavg", rounds=ENDLESS, engine={"kind": "flower"}))
+    command = start(tmp_path / "a", build_scenario("fedavg", rounds=ENDLESS, engine={"kind": "flower"}))
     assert until(lambda: command.rounds() > 1)
     assert_closed_to_others(command)
     command.process.terminate()
@@ -139,14 +146,14 @@ def test_ray_session_of_flower_engine_needs_token(start: Callable[..., Command],
 
 
 @pytest.mark.full
-def test_concurrent_ray_runs_are_independent_and_clean_up(
-    start: Callable[..., Command], tmp_path: Path
-) -> None:
-    scenes = {strategy: scene(strategy, engine={"kind": "ray", "hosts": 1}) for strategy in ("fedstale", "fedavg")}
-    commands = {strategy: start(tmp_path / strategy, scenario) for strategy, scenario in scenes.items()}
+def test_concurrent_ray_runs_are_independent_and_clean_up(start: Callable[..., Command], tmp_path: Path) -> None:
+    scenarios = {
+        strategy: build_scenario(strategy, engine={"kind": "ray", "hosts": 1}) for strategy in ("fedstale", "fedavg")
+    }
+    commands = {strategy: start(tmp_path / strategy, scenario) for strategy, scenario in scenarios.items()}
     sessions: dict[str, str] = {}
 
-    def seen() -> bool:  # each for itself: the one may have ended before the other begins
+    def seen() -> bool:  # One run may end before the other begins, so sessions are remembered.
         sessions.update({name: found for name, command in commands.items() if (found := command.session())})
         return len(sessions) == 2
 

@@ -30,11 +30,11 @@ from tests.faults.helpers import (
     ROUND,
     STRATEGIES,
     assert_as_undisturbed,
+    build_faulty_host_class,
+    build_scenario,
+    build_scheduled_scenario,
     notices,
-    poisoned_host,
-    scene,
     undisturbed,
-    world,
 )
 
 pytestmark = [
@@ -71,7 +71,7 @@ class Killer:
         monkeypatch.setattr(RayHosts, "_await_ready", noted)
 
     def at(self, point: str, round: int) -> None:
-        """Strike when the time has come."""
+        """Send the signals that are planned for this point of this round."""
         victims, signum = self.plan.pop((point, round), ((), 0))
         for host in victims:
             os.kill(self.places[host], signum)
@@ -89,7 +89,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
 ) -> None:
     monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
     killer = Killer(monkeypatch, plan)
-    scenario = scene(strategy, engine={"kind": "ray", "hosts": 2})
+    scenario = build_scenario(strategy, engine={"kind": "ray", "hosts": 2})
     run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray, at=killer.at)
     assert not killer.plan
     assert_as_undisturbed(run, undisturbed(strategy))
@@ -120,44 +120,46 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
         return whole(grid, job, answer)
 
     monkeypatch.setattr(RayGrid, "whole", unread)
-    undisturbed = fedsim.run(scene(strategy, **model), out=tmp_path / "undisturbed")
+    undisturbed = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "undisturbed")
     run = execute(
-        read(scene(strategy, **model, engine={"kind": "ray", "hosts": 2}), {}), out=tmp_path / "a" / "run", ray=ray
+        read(build_scenario(strategy, **model, engine={"kind": "ray", "hosts": 2}), {}),
+        out=tmp_path / "a" / "run",
+        ray=ray,
     )
     assert killed
     assert_as_undisturbed(run, undisturbed)
     assert any("before its reply" in notice["text"] for notice in notices(run) if notice["host"])
 
 
-def poisoned(deed: str) -> type[ray_grid._HostActor]:
-    """Return the actor of a host whose bad client does something in the bad round; it travels to Ray by value."""
+def build_faulty_actor_class(fault: str) -> type[ray_grid._HostActor]:
+    """Return a Ray actor class whose client `BAD` kills or blocks the host in the round `ROUND`."""
 
-    class PoisonedActor(ray_grid._HostActor):
-        host_type = poisoned_host(deed)
+    class FaultyActor(ray_grid._HostActor):
+        host_type = build_faulty_host_class(fault)
 
-    return PoisonedActor
+    return FaultyActor
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("strategy", "deed", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
+    ("strategy", "fault", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
 )
 def test_client_that_kills_or_blocks_its_host_is_dropped(
-    strategy: str, deed: str, kind: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    strategy: str, fault: str, kind: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cohorts = [COHORTS[round % 5] for round in range(8)]
     absent = [[c for c in cohort if (round, c) != (ROUND, BAD)] for round, cohort in enumerate(cohorts, start=1)]
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
-    without = fedsim.run(world(strategy, absent, client=client), out=tmp_path / "without")
-    monkeypatch.setattr(RayGrid, "actor_type", poisoned(deed))
+    without = fedsim.run(build_scheduled_scenario(strategy, absent, client=client), out=tmp_path / "without")
+    monkeypatch.setattr(RayGrid, "actor_type", build_faulty_actor_class(fault))
     monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
     engine = {"kind": "ray", "hosts": 2}
-    client |= {"timeout_s": 1.0} if deed == "is stuck" else {}
-    scenario = world(strategy, cohorts, engine=engine, client=client, on_client_error="drop")
+    client |= {"timeout_s": 1.0} if fault == "is stuck" else {}
+    scenario = build_scheduled_scenario(strategy, cohorts, engine=engine, client=client, on_client_error="drop")
     run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray)
     assert run.summary["params_sha256"] == without.summary["params_sha256"]
-    (told,) = [notice for notice in notices(run) if notice["client"] is not None]
-    assert (told["round"], told["client"], told["kind"]) == (ROUND, BAD, kind)
+    (reported,) = [notice for notice in notices(run) if notice["client"] is not None]
+    assert (reported["round"], reported["client"], reported["kind"]) == (ROUND, BAD, kind)
     assert run.rounds.query("metric == 'num_crashed'")["value"].sum() == 1
 
 
@@ -165,8 +167,8 @@ def test_client_that_kills_or_blocks_its_host_is_dropped(
 def test_client_that_kills_its_host_exits_with_code_3_by_default(
     ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RayGrid, "actor_type", poisoned("kills"))
-    scenario = world("fedavg", COHORTS, engine={"kind": "ray", "hosts": 1})
+    monkeypatch.setattr(RayGrid, "actor_type", build_faulty_actor_class("kills"))
+    scenario = build_scheduled_scenario("fedavg", COHORTS, engine={"kind": "ray", "hosts": 1})
     with pytest.raises(ClientError) as stopped:
         execute(read(scenario, {}), out=tmp_path / "run", ray=ray)
     assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: ")
@@ -177,17 +179,17 @@ def test_client_that_kills_its_host_exits_with_code_3_by_default(
 @pytest.mark.full
 def test_too_many_hosts_exit_with_code_4(ray: RaySession, tmp_path: Path) -> None:
     engine = {"kind": "ray", "hosts": 4, "nodes": 4, "capacity_timeout_s": 12}
-    told: list[str] = []
-    scenario = read(scene("fedavg", engine=engine), {})
-    with pytest.raises(CapacityError) as refused:
+    reported: list[str] = []
+    scenario = read(build_scenario("fedavg", engine=engine), {})
+    with pytest.raises(CapacityError) as caught:
         execute(scenario, out=tmp_path / "run", ray=ray)
-    assert refused.value.exit_code == 4
-    assert "engine.capacity_timeout_s" in str(refused.value)
-    assert "`engine.hosts`" in str(refused.value)
+    assert caught.value.exit_code == 4
+    assert "engine.capacity_timeout_s" in str(caught.value)
+    assert "`engine.hosts`" in str(caught.value)
     with Store(tmp_path / "fedsim.db", create=False) as store:
         (run,) = store.runs()
-        told = [notice["text"] for notice in store.notices(run.run) if notice["kind"] == "waiting"]
-    assert len(told) >= 1
+        reported = [notice["text"] for notice in store.notices(run.run) if notice["kind"] == "waiting"]
+    assert len(reported) >= 1
 
 
 @pytest.mark.full
@@ -199,9 +201,12 @@ def test_out_of_memory_kill_is_reported_with_remedies(
     plan = {("collect", 3): ([1], signal.SIGKILL)}
     killer = Killer(monkeypatch, plan)
     run = execute(
-        read(scene("fedstale", engine={"kind": "ray", "hosts": 2}), {}), out=tmp_path / "run", ray=ray, at=killer.at
+        read(build_scenario("fedstale", engine={"kind": "ray", "hosts": 2}), {}),
+        out=tmp_path / "run",
+        ray=ray,
+        at=killer.at,
     )
     assert_as_undisturbed(run, undisturbed("fedstale"))
-    (told,) = [notice for notice in notices(run) if notice["kind"] == "out-of-memory"]
-    assert told["host"] == "host-1"
-    assert re.search(r"engine\.hosts.*\b2\b.*client\.lane.*auto.*memory\.dtype", told["text"])
+    (reported,) = [notice for notice in notices(run) if notice["kind"] == "out-of-memory"]
+    assert reported["host"] == "host-1"
+    assert re.search(r"engine\.hosts.*\b2\b.*client\.lane.*auto.*memory\.dtype", reported["text"])

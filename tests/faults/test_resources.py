@@ -12,7 +12,7 @@ from fedsim.api import read
 from fedsim.backends.ray.hosts import RayHosts
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
-from tests.faults.helpers import scene
+from tests.faults.helpers import build_scenario
 
 pytestmark = [
     pytest.mark.faults,
@@ -24,7 +24,7 @@ pytestmark = [
 
 
 LEEWAY_KB = 300
-"""In ten rounds. A model is 150 kB here: one that stays behind in every round would be 1,500."""
+"""The allowed growth per ten rounds. Leaking one model (150 kB) in every round would give 1,500."""
 
 
 def resident_kb(process: int | str) -> int:
@@ -41,9 +41,7 @@ def slope(values: list[int]) -> float:
 
 
 @pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
-def test_memory_does_not_grow_with_rounds(
-    strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_memory_does_not_grow_with_rounds(strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     places: dict[int, int] = {}
     ready = RayHosts._await_ready
 
@@ -63,7 +61,7 @@ def test_memory_does_not_grow_with_rounds(
             free = rays.available_resources()["object_store_memory"]
             samples["store"].append(int(rays.cluster_resources()["object_store_memory"] - free) // 1024)
 
-    scenario = scene(
+    scenario = build_scenario(
         strategy,
         rounds=500,
         model={"name": "mlp", "hidden": [512]},  # too large to travel inside a call

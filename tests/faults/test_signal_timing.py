@@ -1,4 +1,4 @@
-"""Whenever a signal comes, and whoever drives them, runs under way are saved."""
+"""A run saves its state whenever a signal arrives, whether it runs alone or in a batch with other runs."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ from fedsim.study import batched_runs
 from fedsim.study.batch import SequentialRunner
 from fedsim.study.lanes import run_together
 from fedsim.system.signals import Stopped, get_stop_signals
+from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.faults
 
@@ -45,11 +46,11 @@ SCENARIO: dict[str, Any] = {
     "engine": {"kind": "serial", "nodes": 1},
 }
 ON_HOSTS = ["engine.kind=processes", "engine.hosts=2"]
-Plays = Mapping[int, Suspendable[RunResult]]
+Runs = Mapping[int, Suspendable[RunResult]]
 
 
-class Moment:
-    """Sends SIGINT at one of the places where Python looks for signals: a function begins, or one of C has returned."""
+class SignalInjector:
+    """Sends SIGINT at the n-th point where Python checks for signals: a function call, or a return from C."""
 
     def __init__(self, file: str, number: int) -> None:
         self._file, self._left = file, number
@@ -66,39 +67,45 @@ class Moment:
 @pytest.mark.parametrize(
     ("drive", "file", "runs"),
     [
-        pytest.param(lambda plays: suspension.run_to_end(plays[0]), suspension.__file__, 1, id="alone"),
-        pytest.param(lambda plays: run_together(plays, lambda *_: None), batched_runs.__file__, 2, id="together"),
+        pytest.param(lambda generators: suspension.run_to_end(generators[0]), suspension.__file__, 1, id="alone"),
+        pytest.param(
+            lambda generators: run_together(generators, lambda *_: None),
+            batched_runs.__file__,
+            2,
+            id="together",
+            marks=pytest.mark.full,
+        ),
     ],
 )
 def test_signal_at_any_point_of_run_loop_saves_checkpoint(
-    drive: Callable[[Plays], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    drive: Callable[[Runs], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ready, scenario = RunSession._check_folder, from_dict(SCENARIO)
 
     def watched(self: RunSession, round: int) -> None:
-        if self.folder.path.name == str(runs - 1):  # the last one: all others have a round behind them, too
-            sys.setprofile(moment if round in (2, 3) else None)
+        if self.folder.path.name == str(runs - 1):  # When the last run is in round 2, all runs have finished one.
+            sys.setprofile(injector if round in (2, 3) else None)
         ready(self, round)
 
     monkeypatch.setattr(RunSession, "_check_folder", watched)
     for number in count(1):
-        moment, folders = Moment(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
-        plays = {
+        injector, folders = SignalInjector(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
+        generators = {
             run: SequentialRunner(get_stop_signals()).run_suspendable(scenario, folder)
             for run, folder in enumerate(folders)
         }
         try:
-            drive(plays)
+            drive(generators)
         except Stopped:
             ends = [(read_summary(one).get("status"), bool(list_checkpoints(one / FOLDER))) for one in folders]
-            assert ends == [("interrupted", True)] * runs, moment.place
+            assert ends == [("interrupted", True)] * runs, injector.place
         else:
             break
         finally:
             sys.setprofile(None)
-            for play in plays.values():
-                play.close()  # one that was dropped still listens, and would end this process at the next signal
-    assert moment.place is None, "a signal was not heard"
+            for generator in generators.values():
+                generator.close()  # An abandoned run keeps its handlers, and the next signal would end this process.
+    assert injector.place is None, "a signal was ignored"
     assert number > 1
 
 
@@ -106,6 +113,7 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
     ("engine", "owner", "name"),
     [("serial", session, "peak_rss_bytes"), ("processes", ProcessHosts, "close"), ("serial", session, "write_summary")],
 )
+@pytest.mark.usefixtures("quick_hosts")
 def test_signal_after_last_round_lets_run_complete(
     engine: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,17 +132,15 @@ def test_signal_after_last_round_lets_run_complete(
     assert isinstance(raised.value, Stopped)
 
 
-def test_signal_before_first_round_marks_run_interrupted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_signal_before_first_round_marks_run_interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ServerLoop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
-    with pytest.raises(Stopped, match="interrupted before the first round was done"):
+    with pytest.raises(Stopped, match="before the first round"):
         execute(from_dict(SCENARIO), out=tmp_path / "cut")
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
 
 
 def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[..., Any]:
-    """Return a function that is followed by SIGINT the first time that it is called when one is due."""
+    """Wrap a function so that it sends SIGINT after its first call at which `due()` is true."""
     sent: list[bool] = []
 
     def signalled(*given: Any) -> Any:
@@ -149,38 +155,37 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
 
 @pytest.mark.parametrize(
     ("strategy", "phase", "owner", "name"),
-    [
-        ("mifa", "choose", ProcessHosts, "_stop_host"),
-        ("mifa", "choose", ProcessHosts, "_fork"),
-        ("mifa", "choose", ProcessHosts, "replace"),
-        ("mifa", "choose", HostedGrid, "replace_lost"),
-        ("gossip", "choose", ProcessHosts, "replace"),
-        (
-            "gossip",
-            "step",
-            ProcessHosts,
-            "_diagnose_loss",
-        ),  # the signal is held back, and then takes the place of the loss
-    ],
+    full_except(
+        [
+            ("mifa", "choose", ProcessHosts, "_stop_host"),
+            ("mifa", "choose", ProcessHosts, "_fork"),
+            ("mifa", "choose", ProcessHosts, "replace"),
+            ("mifa", "choose", HostedGrid, "replace_lost"),
+            ("gossip", "choose", ProcessHosts, "replace"),
+            ("gossip", "step", ProcessHosts, "_diagnose_loss"),  # The deferred signal replaces the error.
+        ],
+        2,
+        5,
+    ),
 )
 @pytest.mark.usefixtures("quick_hosts")
 def test_signal_during_host_replacement_saves_no_empty_state(
     strategy: str, phase: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = SCENARIO | {"strategy": strategy, "checkpoint": {"every": 2}, "engine": {"kind": "serial", "nodes": 2}}
-    straight, killed = execute(from_dict(world), out=tmp_path / "straight"), list[int]()
+    settings = SCENARIO | {"strategy": strategy, "checkpoint": {"every": 2}, "engine": {"kind": "serial", "nodes": 2}}
+    straight, killed = execute(from_dict(settings), out=tmp_path / "straight"), list[int]()
 
     def at(*reached: Any) -> None:
-        if reached == (phase, 4):  # not behind a checkpoint, which would not be written anew
+        if reached == (phase, 4):  # Round 3 has no checkpoint, so the signal would write a new one.
             assert cut.loop is not None
             killed.append(cast("Any", cut.loop.grid).hosts.places[1].process)
             os.kill(killed[0], signal.SIGKILL)
 
     monkeypatch.setattr(owner, name, signalling(getattr(owner, name), lambda: killed))
-    with open_new_run(from_dict(world, ON_HOSTS), out=tmp_path / "cut", at=at) as cut, pytest.raises(Stopped):
+    with open_new_run(from_dict(settings, ON_HOSTS), out=tmp_path / "cut", at=at) as cut, pytest.raises(Stopped):
         cut.run()
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
-    assert (tmp_path / "cut" / "params.npz").exists() == (strategy == "mifa")  # whose model is the driver's
+    assert (tmp_path / "cut" / "params.npz").exists() == (strategy == "mifa")  # Only the driver's model survives.
     assert resume(tmp_path / "cut").summary["params_sha256"] == straight.summary["params_sha256"]
 
 

@@ -15,7 +15,7 @@ from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.worker import Worker
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
-from tests.faults.helpers import scene
+from tests.faults.helpers import build_scenario
 
 # Ray's two agents are Python programs. This start-up hook keeps them from ever getting ready.
 HELD_AGENTS = """
@@ -48,7 +48,7 @@ def test_a_host_that_sends_no_heartbeat_while_it_starts_is_not_frozen(tmp_path, 
     usual_s = hosted_grid.HUNG_S
     monkeypatch.setattr(hosted_grid, "HUNG_S", 0.5)
     monkeypatch.setattr(ProcessGrid, "worker_type", SlowToStart)
-    scenario = scene("fedavg", rounds=1, engine={"kind": "processes", "hosts": 1})
+    scenario = build_scenario("fedavg", rounds=1, engine={"kind": "processes", "hosts": 1})
     assert execute(read(scenario, {}), out=tmp_path / "run", at=restore_limit).status == "completed"
 
 

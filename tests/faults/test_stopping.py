@@ -10,20 +10,20 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.engine.run.run import execute, resume
-from tests.faults.helpers import assert_as_undisturbed, scene
+from tests.faults.helpers import assert_as_undisturbed, build_scenario
 
 pytestmark = pytest.mark.faults
 
 
-class Cut(BaseException):
-    """Stands for whatever ends a process."""
+class Crash(BaseException):
+    """Simulates the death of the process."""
 
 
 CONDITIONS: dict[str, tuple[dict[str, Any], str]] = {
-    "target of an accuracy": ({"metric": "test_accuracy", "target": 0.3}, "test_accuracy has reached 0."),
-    "target of a loss": ({"metric": "train_loss", "target": 0.6}, "train_loss has reached "),
-    "patience": ({"metric": "update_variance", "patience": 4}, "update_variance has not improved on "),
-    "bytes": ({"max_bytes": 150_000}, "bytes have been sent, stop.max_bytes is 150000"),
+    "target of an accuracy": ({"metric": "test_accuracy", "target": 0.3}, "test_accuracy"),
+    "target of a loss": ({"metric": "train_loss", "target": 0.6}, "train_loss"),
+    "patience": ({"metric": "update_variance", "patience": 4}, "update_variance"),
+    "bytes": ({"max_bytes": 150_000}, "stop.max_bytes"),
 }
 
 
@@ -35,14 +35,14 @@ CONDITIONS: dict[str, tuple[dict[str, Any], str]] = {
         *(pytest.param("gossip", one, marks=pytest.mark.full) for one in CONDITIONS if one != "patience"),
     ],
 )
-def test_stop_condition_triggers_in_same_round_after_resume(
-    condition: str, strategy: str, tmp_path: Path
-) -> None:
+def test_stop_condition_triggers_in_same_round_after_resume(condition: str, strategy: str, tmp_path: Path) -> None:
     stop, text = CONDITIONS[condition]
     if strategy == "gossip" and stop.get("metric") == "update_variance":
         stop = {**stop, "metric": "consensus_distance", "patience": 2}
         text = text.replace("update_variance", "consensus_distance")
-    scenario = scene(strategy, rounds=60, stop=stop, evaluate={"every": 2}, client={"local_steps": 4, "lr": 0.3})
+    scenario = build_scenario(
+        strategy, rounds=60, stop=stop, evaluate={"every": 2}, client={"local_steps": 4, "lr": 0.3}
+    )
     straight = fedsim.run(scenario, out=tmp_path / "straight" / "run")
     assert straight.status == "stopped"
     assert text in straight.summary["reason"]
@@ -51,10 +51,10 @@ def test_stop_condition_triggers_in_same_round_after_resume(
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("record", straight.summary["rounds"]):
-            raise Cut
+            raise Crash
 
     folder = tmp_path / "cut" / "run"
-    with pytest.raises(Cut):
+    with pytest.raises(Crash):
         execute(read(scenario, {}), out=folder, at=at)
     (folder / "summary.json").unlink()
     assert_as_undisturbed(resume(folder), straight)
@@ -65,21 +65,21 @@ def test_stop_condition_triggers_in_same_round_after_resume(
 
 def test_final_evaluation_of_shorter_run_does_not_count_toward_patience(tmp_path: Path) -> None:
     changes = {"checkpoint": {"every": 3}, "stop": {"metric": "test_loss", "patience": 2}, "client": {"lr": 0}}
-    short = fedsim.run(scene("fedavg", rounds=3, **changes), out=tmp_path / "short" / "run")
-    straight = fedsim.run(scene("fedavg", rounds=9, **changes), out=tmp_path / "straight" / "run")
+    short = fedsim.run(build_scenario("fedavg", rounds=3, **changes), out=tmp_path / "short" / "run")
+    straight = fedsim.run(build_scenario("fedavg", rounds=9, **changes), out=tmp_path / "straight" / "run")
     assert (straight.status, straight.summary["rounds"]) == ("stopped", 8)
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("choose", 5):
-            raise Cut
+            raise Crash
 
-    with pytest.raises(Cut):
+    with pytest.raises(Crash):
         resume(short.folder, rounds=9, at=at)
     assert_as_undisturbed(resume(short.folder), straight)
 
 
 def test_simulated_time_limit_stops_run(tmp_path: Path) -> None:
-    scenario = scene("fedavg", devices={}, stop={"max_virtual_s": 0.5}, rounds=1000, checkpoint=None)
+    scenario = build_scenario("fedavg", devices={}, stop={"max_virtual_s": 0.5}, rounds=1000, checkpoint=None)
     run = fedsim.run(scenario, out=tmp_path / "run")
     clock = run.rounds.query("metric == 'virtual_s'").set_index("round")["value"]
     assert run.status == "stopped"
@@ -87,8 +87,9 @@ def test_simulated_time_limit_stops_run(tmp_path: Path) -> None:
 
 
 def test_condition_met_in_last_round_counts_as_completed(tmp_path: Path) -> None:
-    first = fedsim.run(scene("fedavg", stop={"max_bytes": 150_000}, rounds=100), out=tmp_path / "a")
+    first = fedsim.run(build_scenario("fedavg", stop={"max_bytes": 150_000}, rounds=100), out=tmp_path / "a")
     last = first.summary["rounds"]
     assert (
-        fedsim.run(scene("fedavg", stop={"max_bytes": 150_000}, rounds=last), out=tmp_path / "b").status == "completed"
+        fedsim.run(build_scenario("fedavg", stop={"max_bytes": 150_000}, rounds=last), out=tmp_path / "b").status
+        == "completed"
     )

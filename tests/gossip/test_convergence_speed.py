@@ -16,7 +16,7 @@ NEVER = 10**6
 
 
 def steps_to_half(folder: Path, hidden: list[int], seed: int, limit: int, **strategy: Any) -> tuple[int, float]:
-    """Return the steps until the nodes' mean accuracy is 50 %, looked at after every step, and the best accuracy."""
+    """Return the number of steps until the clients' mean accuracy reaches 50 %, and the best accuracy."""
     scenario = {
         "name": "phenomenon",
         "seed": seed,
@@ -41,9 +41,7 @@ def steps_to_half(folder: Path, hidden: list[int], seed: int, limit: int, **stra
 
 
 @pytest.mark.parametrize("seeds", [SEEDS[:1], pytest.param(SEEDS, marks=pytest.mark.full)], ids=["one", "three"])
-def test_correction_speeds_up_three_layer_model_fivefold(
-    seeds: tuple[int, ...], tmp_path: Path
-) -> None:
+def test_correction_speeds_up_three_layer_model_fivefold(seeds: tuple[int, ...], tmp_path: Path) -> None:
     corrected, common = [], []
     for seed in seeds:
         taken, _ = steps_to_half(tmp_path / f"corrected-{seed}", [64, 64], seed, 200, correction="variance")

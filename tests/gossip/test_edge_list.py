@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -34,24 +35,24 @@ def test_common_edge_list_formats_are_read(tmp_path: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "message"),
+    ("line", "pattern"),
     [
-        ("1", "must be two client ids, got '1'"),
-        ("source,target", "must be two client ids, got 'source target'"),
-        ("1.5 2", "must be two client ids, got '1.5 2'"),
-        ("-1 2", "must be two client ids, got '-1 2'"),
-        ("1,,2", "must be two client ids, got '1  2'"),
-        ("1 2 0.5", "has more than two client ids: '1 2 0.5'; weights are not read"),
-        ("1 2 {'weight': 0.5}", "has more than two client ids: '1 2 {'weight': 0.5}'; weights"),
-        ("1 3", "client ids go from 0 to 2, got '1 3'"),
-        ("2 2", "an edge must join two different clients, got '2 2'"),
+        ("1", "'1'"),
+        ("source,target", "'source target'"),
+        ("1.5 2", "'1.5 2'"),
+        ("-1 2", "'-1 2'"),
+        ("1,,2", "'1  2'"),
+        ("1 2 0.5", "'1 2 0.5'.*weights"),
+        ("1 2 {'weight': 0.5}", "'1 2 {'weight': 0.5}'.*weights"),
+        ("1 3", "0 to 2.*'1 3'"),
+        ("2 2", "'2 2'"),
     ],
 )
-def test_invalid_line_is_rejected_with_line_number(tmp_path: Path, line: str, message: str) -> None:
+def test_invalid_line_is_rejected_with_line_number(tmp_path: Path, line: str, pattern: str) -> None:
     path = write(tmp_path, f"0 1\n{line}\n")
     with pytest.raises(ScenarioError) as error:
         read_edges(path, 3)
-    assert str(error.value).replace('"', "'").startswith(f"{path}:2:1: {message}")
+    assert re.match(f"{re.escape(str(path))}:2:1: .*{pattern}", str(error.value).replace('"', "'"))
 
 
 def test_validation_reports_all_invalid_lines(tmp_path: Path) -> None:

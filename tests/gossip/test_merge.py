@@ -42,24 +42,24 @@ def merged(
 
 
 def test_equal_weights_match_hand_calculation() -> None:
-    out, told = merged([[1, 2, 3, 4], [4, 1, 2, 3]])
+    out, statistics = merged([[1, 2, 3, 4], [4, 1, 2, 3]])
     np.testing.assert_allclose(out, [2.5, 0.9188611699, 2.5, 4.0811388301], rtol=1e-7)
-    assert told.before[0, 0] == 0.5
-    assert told.after[0, 0] == 1.25
-    assert told.factors[0, 0] == pytest.approx(np.sqrt(2.5), rel=1e-15)
+    assert statistics.before[0, 0] == 0.5
+    assert statistics.after[0, 0] == 1.25
+    assert statistics.factors[0, 0] == pytest.approx(np.sqrt(2.5), rel=1e-15)
 
 
 def test_target_is_mean_of_variances_not_of_deviations() -> None:
-    out, told = merged([[0, 2], [4, 4]])
+    out, statistics = merged([[0, 2], [4, 4]])
     np.testing.assert_allclose(out, [1.7928932188, 3.2071067812], rtol=1e-7)
-    assert told.factors[0, 0] == pytest.approx(np.sqrt(2), rel=1e-15)
+    assert statistics.factors[0, 0] == pytest.approx(np.sqrt(2), rel=1e-15)
 
 
 def test_without_correction_factor_is_reported_but_not_applied() -> None:
-    out, told = merged([[1, 2, 3, 4], [4, 1, 2, 3]], correct=False)
+    out, statistics = merged([[1, 2, 3, 4], [4, 1, 2, 3]], correct=False)
     assert out.tolist() == [2.5, 1.5, 2.5, 3.5]
-    assert told.factors[0, 0] == pytest.approx(np.sqrt(2.5))
-    assert told.after[0, 0] == 0.5
+    assert statistics.factors[0, 0] == pytest.approx(np.sqrt(2.5))
+    assert statistics.after[0, 0] == 0.5
 
 
 def test_tensors_are_corrected_one_by_one_and_biases_are_averaged_plainly() -> None:
@@ -80,26 +80,26 @@ def test_tensors_are_corrected_one_by_one_and_biases_are_averaged_plainly() -> N
 def test_one_model_with_the_whole_weight_is_copied_exactly() -> None:
     rng = np.random.default_rng(2)
     models = rng.normal(size=(2, 50)).astype(np.float32)
-    out, told = merged(models, [0.0, 1.0], targets=[1.0, 0.0])
+    out, statistics = merged(models, [0.0, 1.0], targets=[1.0, 0.0])
     assert out.tobytes() == models[1].tobytes()
-    assert told.factors[0, 0] == 1.0
+    assert statistics.factors[0, 0] == 1.0
 
 
 @pytest.mark.parametrize("models", [[[3, 3, 3], [1, 1, 1]], [[2.0], [5.0]], [[0.1] * 7, [0.3] * 7]])
 def test_tensors_without_variance_keep_the_average(models: list[list[float]]) -> None:
-    out, told = merged(models)
+    out, statistics = merged(models)
     average = np.asarray(models, np.float32).astype(np.float64).mean(axis=0).astype(np.float32)
     assert out.tobytes() == average.tobytes()
-    assert told.factors[0, 0] == 1.0
-    assert not told.vanished.any()
+    assert statistics.factors[0, 0] == 1.0
+    assert not statistics.vanished.any()
 
 
 def test_a_model_and_its_negative_stay_finite_and_are_counted() -> None:
     one = np.array([1.0, -2.0, 0.5, 4.0], np.float32)
-    out, told = merged(np.stack([one, -one]))
+    out, statistics = merged(np.stack([one, -one]))
     assert out.tolist() == [0.0] * 4
-    assert told.vanished.all()
-    assert np.isfinite(told.factors).all()
+    assert statistics.vanished.all()
+    assert np.isfinite(statistics.factors).all()
 
 
 def test_zero_target_variance_keeps_average() -> None:
@@ -125,9 +125,9 @@ models_of = st.integers(2, 6).flatmap(
 def test_order_of_models_affects_only_rounding(models: list[list[float]], shuffle: st.DataObject) -> None:
     order = list(range(len(models)))
     shuffle.shuffle(order)  # type: ignore[attr-defined]
-    one, told = merged(models)
+    one, statistics = merged(models)
     other, again = merged([models[k] for k in order])
-    if not (told.vanished.any() or again.vanished.any()):
+    if not (statistics.vanished.any() or again.vanished.any()):
         np.testing.assert_allclose(one, other, rtol=1e-4, atol=1e-4)
 
 
@@ -150,10 +150,10 @@ def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[fl
     plain = np.round(np.asarray(models, np.float64) * 64).astype(np.float32) / 64
     moved = plain.copy()
     moved[:, :6] += np.float32(shift)
-    one, told = merged(plain, tensors=tensors)
+    one, statistics = merged(plain, tensors=tensors)
     other, again = merged(moved, tensors=tensors)
     assert one[6:].tobytes() == other[6:].tobytes()
-    if not (told.vanished.any() or again.vanished.any()):
+    if not (statistics.vanished.any() or again.vanished.any()):
         np.testing.assert_allclose(other[:6] - np.float32(shift), one[:6], atol=1e-4)
 
 
@@ -165,17 +165,17 @@ def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[fl
 def test_identical_models_merge_to_themselves(model: list[float], weights: list[float]) -> None:
     one = np.asarray(model, np.float32) + np.float32(0)  # no negative zeros: -0.0 + 0.0 is 0.0
     shares = np.asarray(weights) / np.sum(weights)
-    out, told = merged(np.tile(one, (len(weights), 1)), shares)
+    out, statistics = merged(np.tile(one, (len(weights), 1)), shares)
     assert out.tobytes() == one.tobytes()
-    assert (told.factors == 1.0).all()
+    assert (statistics.factors == 1.0).all()
 
 
 @pytest.mark.slow
 @given(models_of)
 @settings(max_examples=100, deadline=None)
 def test_the_factor_is_at_least_one_for_convex_averages_with_a_matching_target(models: list[list[float]]) -> None:
-    _, told = merged(models)
-    assert (told.factors >= 1.0 - 1e-9).all()
+    _, statistics = merged(models)
+    assert (statistics.factors >= 1.0 - 1e-9).all()
 
 
 def test_the_factor_follows_the_closed_form_of_correlated_models() -> None:
@@ -183,8 +183,8 @@ def test_the_factor_follows_the_closed_form_of_correlated_models() -> None:
     count, size, r = 8, 200_000, 0.3
     common = rng.normal(size=size) * np.sqrt(r)
     models = (common + rng.normal(size=(count, size)) * np.sqrt(1 - r)).astype(np.float32)
-    _, told = merged(models)
-    assert told.factors[0, 0] == pytest.approx(1 / np.sqrt(1 / count + (1 - 1 / count) * r), rel=0.01)
+    _, statistics = merged(models)
+    assert statistics.factors[0, 0] == pytest.approx(1 / np.sqrt(1 / count + (1 - 1 / count) * r), rel=0.01)
 
 
 @pytest.mark.parametrize("size", [3, 5000, 70_000])

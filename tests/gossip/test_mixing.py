@@ -49,8 +49,8 @@ def matrix(graph: Graph, **options: Any) -> np.ndarray[Any, Any]:
 
 def test_every_topology_is_covered_by_these_tests() -> None:
     members = get_args(get_args(kinds.AnyTopology)[0])
-    words = {next(f.default for f in fields(kind) if f.name == "kind") for kind in members}
-    assert words == {*UNDIRECTED, "one_peer_exponential"}
+    names = {next(f.default for f in fields(kind) if f.name == "kind") for kind in members}
+    assert names == {*UNDIRECTED, "one_peer_exponential"}
 
 
 @each_graph

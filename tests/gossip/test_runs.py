@@ -17,6 +17,7 @@ from fedsim.core import ClientError, ScenarioError
 from fedsim.engine.experiment import build
 from fedsim.engine.run.folder import params_sha256
 from fedsim.engine.run.run import execute, resume
+from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
@@ -130,15 +131,15 @@ def test_initialization_is_independent_or_common(tmp_path: Path) -> None:
 def test_evaluation_metrics_match_final_models(tmp_path: Path) -> None:
     run = fedsim.run(DIGITS, out=tmp_path / "run")
     experiment, models = build(read(DIGITS, {})), nodes(run)
-    judged = [experiment.evaluator.evaluate(model) for model in models]
-    accuracies = [found["accuracy"] for found in judged]
+    evaluations = [experiment.evaluator.evaluate(model) for model in models]
+    accuracies = [found["accuracy"] for found in evaluations]
     mean = models.astype(np.float64).mean(axis=0)
     final = run.final
     assert final["node_accuracy_mean"] == pytest.approx(np.mean(accuracies))
     assert final["node_accuracy_std"] == pytest.approx(np.std(accuracies))
     assert (final["node_accuracy_min"], final["node_accuracy_max"]) == (min(accuracies), max(accuracies))
     assert final["node_accuracy_q10"] == pytest.approx(np.quantile(accuracies, 0.1))
-    assert final["node_loss_mean"] == pytest.approx(np.mean([found["loss"] for found in judged]))
+    assert final["node_loss_mean"] == pytest.approx(np.mean([found["loss"] for found in evaluations]))
     assert final["test_accuracy"] == experiment.evaluator.evaluate(mean.astype(np.float32))["accuracy"]
     assert final["consensus_distance"] == pytest.approx(((models - mean) ** 2).sum(axis=1).mean(), rel=1e-9)
     assert 0 < final["spectral_gap"] < 1
@@ -147,9 +148,9 @@ def test_evaluation_metrics_match_final_models(tmp_path: Path) -> None:
 def test_variances_are_reported_per_layer_and_biases_have_none(tmp_path: Path) -> None:
     scenario = {**DIGITS, "client": {"lr": 0}, "participation": {"kind": "full"}, "rounds": 1}
     run = fedsim.run(gossip(scenario, correction="none"), out=tmp_path / "run")
-    experiment, told = build(read(scenario, {})), run.rounds["metric"]
+    experiment, metric_names = build(read(scenario, {})), run.rounds["metric"]
     layout = experiment.trainer.layout
-    tagged = {name.split(".", 1)[1] for name in told if name.startswith("variance_merged.")}
+    tagged = {name.split(".", 1)[1] for name in metric_names if name.startswith("variance_merged.")}
     assert tagged == {name for name, shape in zip(layout.names, layout.shapes, strict=True) if len(shape) == 2}
     first = layout.names[0]
     starts = np.stack(
@@ -272,8 +273,7 @@ class StopError(BaseException):
     """Ends a run in its middle, as a killed process would."""
 
 
-@pytest.mark.parametrize("ticks", [None, TICKS], ids=["rounds", "ticks"])
-@pytest.mark.parametrize("saved", [2, None], ids=["saved", "never saved"])
+@pytest.mark.parametrize(("ticks", "saved"), full_except([(TICKS, 2), (TICKS, None), (None, 2), (None, None)], 0, 3))
 def test_resumed_run_equals_uninterrupted_run(ticks: Any, saved: Any, tmp_path: Path) -> None:
     scenario = {**DIGITS, "rounds": 9, "participation": {"kind": "full"}}
     base = gossip(scenario, asynchronous=ticks, edge_drop_fraction=0.1)

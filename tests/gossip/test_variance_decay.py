@@ -31,12 +31,9 @@ GRAPHS: dict[str, tuple[Topology, int]] = {
 each_graph = pytest.mark.parametrize(("topology", "count"), GRAPHS.values(), ids=GRAPHS.keys())
 few_graphs = pytest.mark.parametrize(
     ("topology", "count"),
-    [
-        pytest.param(*graph, id=name, marks=() if name in ("star", "watts_strogatz") else pytest.mark.full)
-        for name, graph in GRAPHS.items()
-    ],
+    [pytest.param(*graph, id=name, marks=() if name == "star" else pytest.mark.full) for name, graph in GRAPHS.items()],
 )
-"""Before a release all of them: hundreds of merges take a while."""
+"""Hundreds of merges take a while, so most graphs are marked `full`."""
 Models = npt.NDArray[np.float32]
 
 

@@ -53,18 +53,18 @@ def write(folder: Path, body: str, package: str = "pkg") -> Path:
     return folder
 
 
-def ours(folder: Path, *options: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
+def run_with_fedsim(folder: Path, *options: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
     """Run an app with `fedsim flower-app`, on four nodes by default."""
     return fedsim("flower-app", folder, "--nodes", "4", *options, cwd=cwd)
 
 
-def flowers(folder: Path, ray: Path, workers: int = 2) -> subprocess.CompletedProcess[str]:
+def run_with_flower(folder: Path, ray: Path, workers: int = 1) -> subprocess.CompletedProcess[str]:
     """Run an app with Flower's own simulation. `ray` is a folder with a short path, for Ray's sockets."""
     command = [sys.executable, str(Path(__file__).with_name("flower_engine.py")), str(folder), str(ray), str(workers)]
     return subprocess.run(command, capture_output=True, text=True, timeout=500, env=os.environ | QUIET)
 
 
-def results(done: subprocess.CompletedProcess[str]) -> list[str]:
+def read_results(done: subprocess.CompletedProcess[str]) -> list[str]:
     """Return the lines that an app printed after RESULT."""
     assert done.returncode == 0, done.stdout + done.stderr
     return [line.removeprefix("RESULT ") for line in done.stdout.splitlines() if line.startswith("RESULT ")]

@@ -1,4 +1,4 @@
-"""python flower_engine.py APP RAY WORKERS: run an app on four SuperNodes of Flower's own simulation."""
+"""Run an app on four SuperNodes in Flower's own simulation. Usage: python flower_engine.py APP RAY_FOLDER WORKERS."""
 
 from __future__ import annotations
 
