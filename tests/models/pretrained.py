@@ -29,7 +29,7 @@ def create_tokenizer(kind):
 
 
 def save_model(kind, folder, dropout=0.0, seed=0):
-    """Save a model (bert, gpt2, llama in bfloat16, vit or resnet) with its tokenizer or image processor."""
+    """Save a model (bert, roberta, gpt2, llama in bfloat16, vit or resnet) with its tokenizer or image processor."""
     import transformers as tf
 
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
@@ -40,6 +40,8 @@ def save_model(kind, folder, dropout=0.0, seed=0):
         torch.manual_seed(seed)
         if kind == "bert":
             model = tf.BertModel(tf.BertConfig(**sizes, **text, **drops))
+        elif kind == "roberta":
+            model = tf.RobertaModel(tf.RobertaConfig(**sizes, **text, **drops))
         elif kind == "gpt2":
             drops = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
             model = tf.GPT2LMHeadModel(tf.GPT2Config(n_embd=16, n_layer=1, n_head=2, **text, **drops, **ends))

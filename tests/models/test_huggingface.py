@@ -262,6 +262,18 @@ def test_long_rows_are_cut_and_keep_their_response(models, rows, caplog):
     assert (classified.x[:, 3] == 3).all()  # [SEP] still ends the row.
 
 
+def test_roberta_accepts_two_tokens_fewer_than_it_has_positions(models, rows):
+    from fedsim.models.huggingface import HuggingFace
+    from fedsim.models.pretrained.tokenizing import TextEncoder
+
+    model = HuggingFace(path=models("roberta"), head="sequence_classification")
+    ids = TextEncoder(model, None).encode_inputs(["good " * 40]).ids
+    assert len(ids[0]) == 30
+    assert load_base(model.path, CLASSIFY)(torch.tensor(ids)).logits.shape == (1, 3)
+    with pytest.raises(ScenarioError, match=r"data\.max_length.*30"):
+        TextEncoder(model, 31)
+
+
 def test_engines_and_a_resume_give_identical_results(models, rows, two_hosts):
     scenario = create_scenario(models("gpt2", dropout=0.1), ANSWER, lora={"dropout": 0.1})
     scenario |= {"rounds": 3, "participation": {"kind": "bernoulli", "probabilities": 0.7}}

@@ -8,13 +8,20 @@ from typing import TYPE_CHECKING
 
 from fedsim.core import ScenarioError
 from fedsim.core.input_fields import IGNORE_INDEX
-from fedsim.models.pretrained.loading import load_config, load_tokenizer, silence_transformers
+from fedsim.models.pretrained.loading import find_pad_id, load_config, load_tokenizer, silence_transformers
 
 if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
     from fedsim.models.huggingface import HuggingFace
 
 _UNLIMITED = 10**9
 """A tokenizer without a limit reports a length above this."""
+_POSITIONS_AFTER_PADDING = frozenset(
+    {"camembert", "data2vec-text", "esm", "ibert", "layoutlmv3", "lilt", "longformer", "luke", "markuplm", "mpnet"}
+    | {"roberta", "roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl", "xmod"}
+)
+"""The architectures that, like RoBERTa, give the first token the position that follows the padding token's id."""
 
 
 @dataclass(frozen=True)
@@ -42,9 +49,9 @@ class TextEncoder:
     """
 
     def __init__(self, model: HuggingFace, max_length: int | None) -> None:
-        positions = getattr(load_config(model).get_text_config(), "max_position_embeddings", None) or _UNLIMITED
+        positions = _count_token_positions(load_config(model).get_text_config())
         self._tokenizer = load_tokenizer(model)
-        limit = min(self._tokenizer.model_max_length, positions if positions > 0 else _UNLIMITED)
+        limit = min(self._tokenizer.model_max_length, positions)
         if max_length is not None and max_length > limit:
             raise ScenarioError(f"data.max_length: {model.path} accepts at most {limit} tokens, got {max_length}")
         self.max_length: int = max_length or limit
@@ -100,6 +107,17 @@ class TextEncoder:
 
     def _remove_end(self, row: list[int]) -> list[int]:
         return row[:-1] if self._end and row[-1:] == self._end else row
+
+
+def _count_token_positions(config: PreTrainedConfig) -> int:
+    """Return the length of the longest sequence for which the model has position embeddings."""
+    positions: int = getattr(config, "max_position_embeddings", None) or 0
+    if positions <= 0:
+        return _UNLIMITED
+    is_absolute = getattr(config, "position_embedding_type", "absolute") == "absolute"
+    if is_absolute and config.model_type in _POSITIONS_AFTER_PADDING:
+        return positions - find_pad_id(config) - 1
+    return positions
 
 
 def cut_pair(prompt: list[int], response: list[int], limit: int) -> tuple[list[int], list[int]]:
