@@ -16,6 +16,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalise import Normalise, normalize_data
@@ -24,7 +25,7 @@ _IMAGES = 1797
 
 
 @dataclass(frozen=True, kw_only=True)
-class Digits:
+class Digits(DatasetConfig):
     """1,797 real 8 x 8 images of handwritten digits, bundled with scikit-learn: 10 labels, features in [0, 1].
 
     This is the test set of Alpaydin and Kaynak, "Optical recognition of handwritten digits", UCI 1998. An example has
@@ -44,11 +45,6 @@ class Digits:
     """The share of its examples that each client holds out as its own test set for `evaluate.clients`; null for none.
     """
     channels: ClassVar[int] = 1
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients."""
-        return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if there are too few images for the clients."""

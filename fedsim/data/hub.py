@@ -15,6 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Reads, place_of
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import with_reader
 from fedsim.data.lazy_datasets import index_datasets
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
@@ -29,7 +30,7 @@ from fedsim.plugins.errors import InvalidPluginError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hub:
+class Hub(DatasetConfig):
     """A dataset from the Hugging Face Hub, or a local copy of one, loaded with the package flwr-datasets.
 
     Images are converted to channels first and scaled to [0, 1]. fedsim partitions the examples itself.
@@ -61,11 +62,6 @@ class Hub:
     lazy: bool = field(default=False, metadata=LATER)
     """Read the features batch by batch, instead of loading them into memory."""
 
-    @property
-    def num_clients(self) -> int | None:
-        """N, or None if the natural partition determines it."""
-        return self.clients
-
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""
         if self.clients is None and not isinstance(self.partition, Natural):
@@ -82,7 +78,7 @@ class Hub:
         found = sorted(file for file in local.rglob("*") if file.is_file()) if local.is_dir() else []
         names = {file.relative_to(local).as_posix(): file for file in found}
         # Hidden files are not part of the data.
-        return {"path": {name: file for name, file in names.items() if not f"/{name}".count("/.")}}
+        return {"path": {name: file for name, file in names.items() if "/." not in f"/{name}"}}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Load the splits, downloading them the first time, and partition the examples."""

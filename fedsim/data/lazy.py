@@ -222,12 +222,7 @@ def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
 
 def _normalize_channels(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
     channels = x.example_shape[0]
-    if not isinstance(how, Statistics):
-        mean, std = _measure_channels(x, np.sort(training))
-    elif len(how.mean) == channels:
-        mean, std = np.array(how.mean), np.array(how.std)
-    else:
-        raise ScenarioError(f"data.normalise.mean: give one number per channel, {channels} in all; got {len(how.mean)}")
+    mean, std = how.to_arrays(channels) if isinstance(how, Statistics) else _measure_channels(x, np.sort(training))
     shape = (channels, *[1] * (len(x.example_shape) - 1))
     return replace(x, mean=mean.astype(np.float32).reshape(shape), std=std.astype(np.float32).reshape(shape))
 

@@ -14,6 +14,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
@@ -35,7 +36,7 @@ from fedsim.data.reading.targets import describe_invalid_target, drop_masked_lab
 
 
 @dataclass(frozen=True, kw_only=True)
-class Npz:
+class Npz(DatasetConfig):
     """Your own arrays in one .npz file: x and y, optionally x_test and y_test, and client for the natural partition.
 
     x has the shape (n, ...) and holds vectors or images. Images have their channels first, unless `layout` says
@@ -61,11 +62,6 @@ class Npz:
 
     layout: Layout | None = field(default=None, metadata=LATER)
     """The axis order of the images in the file. With channels_last, the channels are moved to the front."""
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients, or None if the file determines it."""
-        return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""

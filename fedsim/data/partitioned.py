@@ -11,8 +11,7 @@ import numpy.typing as npt
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.data import Answers, Inputs
 from fedsim.core.input_fields import InputFields
-from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import NOBODY, Ints, group_by_owner
+from fedsim.data.partitions.assignment import NOBODY, Ints, group_by_owner, shuffle_within_groups
 from fedsim.data.partitions.config import Dealing
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int64]
@@ -141,9 +140,7 @@ def build_partitioned(
     if train is not None:
         order = train[order]
     if test is None:
-        held_out = np.ones(len(y), bool)
-        held_out[order] = False
-        test = x[held_out], y[held_out]
+        test = _select_other_rows(x, y, order)
     # Use views, so that the caller's arrays stay writable.
     held: list[Any] = [array.view() for array in (x, y, order, offsets, _cast_inputs(test[0], divisor), test[1])]
     for array in held:
@@ -169,12 +166,9 @@ def partition_pool(
     labels: Any = y if train is None else y[train]
     owners = partition.owners(labels, clients, seed)
     seen = partition.relabelled(labels, owners, clients, seed)
-    if (
-        test is None
-    ):  # Not left to `build_partitioned`, because training examples without an owner must not become test examples.
-        held_out = np.ones(len(y), bool)
-        held_out[rows] = False
-        test = x[held_out], y[held_out]
+    # Select the test set here, because training examples without a client must not become test examples.
+    if test is None:
+        test = _select_other_rows(x, y, rows)
     if seen is not labels:
         y = y.copy()
         y[rows] = seen
@@ -184,13 +178,18 @@ def partition_pool(
     return build_partitioned(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
 
 
+def _select_other_rows(x: Features, y: Answers, rows: Ints) -> tuple[Features, Answers]:
+    held_out = np.ones(len(y), bool)
+    held_out[rows] = False
+    return x[held_out], y[held_out]
+
+
 def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
     """Hold out a random test set stratified by label, and return the training indices in ascending order.
 
     Exactly floor(n * fraction) examples are held out. Each label's count is within one of its exact share.
     """
-    shuffled = stream(seed, "data.hold_out").permutation(len(labels))
-    order = shuffled[np.argsort(labels[shuffled], kind="stable")]
+    order = shuffle_within_groups(labels, seed, "data.hold_out")
     # Hold out an example wherever index * fraction passes an integer, which spreads them evenly over the sorted labels.
     # The 1e-9 is needed because 0.29 * 100 is 28.999999999999996.
     steps = np.floor(np.arange(len(labels) + 1) * fraction + 1e-9)
@@ -242,8 +241,7 @@ def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_f
     """Hold out floor(n_i * fraction) of each client's examples. Return the training indices in ascending order."""
     # `test_fraction` keeps its original random stream, so that stored runs keep their split.
     purpose = "data.hold_out" if key == "test_fraction" else f"data.{key}"
-    shuffled = stream(seed, purpose).permutation(len(owners))
-    order = shuffled[np.argsort(owners[shuffled], kind="stable")]
+    order = shuffle_within_groups(owners, seed, purpose)
     counts = np.bincount(owners)
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
     kept = rank >= np.repeat(np.floor(counts * fraction + 1e-9), counts)

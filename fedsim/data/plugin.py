@@ -18,6 +18,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import ExampleReader, with_reader
 from fedsim.data.lazy_datasets import index_datasets
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, split_own_test
@@ -55,7 +56,7 @@ OVERRIDABLE = (*COLUMNS, "layout", "lazy")
 
 
 @dataclass(frozen=True, kw_only=True)
-class CustomData(ABC):
+class CustomData(DatasetConfig, ABC):
     """A custom dataset. Its examples are partitioned among the clients like those of a file."""
 
     dataset: str
@@ -82,11 +83,6 @@ class CustomData(ABC):
     """The column of client IDs. Each distinct value is one client, in sorted order."""
     lazy: bool = field(default=False, metadata=LATER)
     """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
-
-    @property
-    def num_clients(self) -> int | None:
-        """N, or None if the data determine it."""
-        return self.clients
 
     @abstractmethod
     def call_user_code(self, seed: int, folder: str) -> Any:

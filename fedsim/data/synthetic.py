@@ -14,6 +14,7 @@ from annotated_types import Ge
 
 from fedsim.core import Examples
 from fedsim.core.rng import bits, digest, uniforms
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, build_partitioned
 from fedsim.data.partitions.assignment import Ints
 
@@ -49,7 +50,7 @@ class Lognormal:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Synthetic:
+class Synthetic(DatasetConfig):
     """Synthetic(alpha, beta) of Li et al. 2020. Generated on demand, so a million clients need little memory.
 
     Li et al., "Federated optimization in heterogeneous networks", MLSys 2020, section 5.1. Client k has the model
@@ -85,11 +86,6 @@ class Synthetic:
     """The number of training examples per client: a fixed number, or a distribution."""
     test_examples: Annotated[int, Ge(1)] = 2000
     """The number of test examples. They are drawn evenly from the distributions of as many clients as possible."""
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients."""
-        return self.clients
 
     def load(self, seed: int, folder: str = ".") -> SyntheticData | Partitioned:
         """Return the data: in memory if it is small, and generated on demand otherwise. The values are the same."""

@@ -15,6 +15,7 @@ from fedsim.core import Examples, ScenarioError
 from fedsim.core.config.accepted import began_in_old_release, is_accepted
 from fedsim.core.config.inputs import InputFile, InputPath, hash_input, place_of
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
@@ -53,7 +54,7 @@ _last_parsed: dict[str, ParsedTable] = {}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Table:
+class Table(DatasetConfig):
     """A table with one example per row: CSV or other delimited text, Excel (.xlsx), JSON Lines or Parquet.
 
     The encoding, delimiter, decimal mark, header row and compression are detected. By default, the features are the
@@ -114,11 +115,6 @@ class Table:
         names = _ColumnNames(self.columns or ())
         names.table = self
         object.__setattr__(self, "columns", names)
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients, or None if the file determines it."""
-        return self.clients
 
     @property
     def text_columns(self) -> dict[str, str]:

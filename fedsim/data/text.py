@@ -14,6 +14,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import began_in_old_release, is_accepted
 from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.windows import Ints, Windows, encode_characters
 from fedsim.tabular.decoding import decode, read_bytes
@@ -21,7 +22,7 @@ from fedsim.tabular.errors import ReadError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Text:
+class Text(DatasetConfig):
     """Next-character prediction on a text file, or next-token prediction on your own token ids in a .npy file.
 
     An example is a window of T tokens, and its target is the same window shifted by one token. In a text, each distinct
@@ -41,11 +42,6 @@ class Text:
     """The separator between the parts of two clients, e.g. a line of dashes. It is removed from the text."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share at the end of each client's part that is held out as the test set. No window crosses the cut."""
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients, or None if the file determines it."""
-        return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""

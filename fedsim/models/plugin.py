@@ -15,7 +15,6 @@ from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    PluginConfig,
     build_mismatch_error,
     build_plugin_config,
     read_plugin_options,
@@ -67,7 +66,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             return copy
         shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
         with running_user_code(str(plugin_ref.text)):
-            built = plugin_ref.target(**{name: shapes[name] for name in named}, **_get_options(self))
+            built = plugin_ref.target(**{name: shapes[name] for name in named}, **self.options())
         if not isinstance(built, nn.Module):
             raise PluginError(
                 f"{plugin_ref.text}: {plugin_ref.location}: must return a torch.nn.Module, got {type(built).__name__}"
@@ -80,10 +79,6 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     return build_plugin_config(
         extension_point, plugin_ref, "name", base, options=options, methods={"module": module}, yields=YIELDED
     )
-
-
-def _get_options(config: PluginConfig) -> dict[str, Any]:
-    return config.options()
 
 
 def _is_module(target: Any) -> bool:

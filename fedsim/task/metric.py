@@ -68,6 +68,16 @@ class TaskMetric(ABC):
         """Return the metric from the combined statistics of all batches."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class MeanMetric(TaskMetric):
+    """The base class of metrics that are an average, such as accuracy. `measure` returns a sum and a count."""
+
+    def value(self, whole: Measured) -> float:
+        """Return the metric's average: the sum over all batches divided by the count."""
+        total, count = whole
+        return float(total / count)
+
+
 def are_class_scores(output: Tensor, y: Tensor) -> bool:
     """Return whether the outputs are class scores (n, C) for labels (n,), instead of having the targets' shape."""
     return output.ndim == y.ndim + 1

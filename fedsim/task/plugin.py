@@ -36,7 +36,7 @@ from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
 from fedsim.task.loss import Answer, Loss, MaskableLoss
 from fedsim.task.masking import cut_padding, select_unmasked
-from fedsim.task.metric import Measured, TaskMetric
+from fedsim.task.metric import MeanMetric, Measured, TaskMetric, to_float_arrays
 from fedsim.task.usual import usual_loss
 
 if TYPE_CHECKING:
@@ -239,10 +239,7 @@ def _build_mean_metric(plugin_ref: PluginRef) -> dict[str, Any]:
         each = _to_per_example_losses(plugin_ref, found, len(y))
         return np.asarray(each.detach().double().sum().item()), np.asarray(float(len(y)))
 
-    def value(self: Any, whole: Measured) -> float:
-        return float(whole[0] / whole[1])
-
-    return {"measure": measure, "value": value}
+    return {"measure": measure, "value": MeanMetric.value}
 
 
 def _build_accumulator_methods(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
@@ -256,10 +253,7 @@ def _build_accumulator_methods(plugin_ref: PluginRef, whose: type) -> dict[str, 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
         with running_user_code(str(plugin_ref.text)):
             found = self.inner.measure(output, y)
-            parts = found if isinstance(found, tuple | list) else (found,)
-            return tuple(
-                np.asarray(part.detach().cpu() if hasattr(part, "detach") else part, np.float64) for part in parts
-            )
+            return to_float_arrays(*(found if isinstance(found, tuple | list) else (found,)))
 
     def add(self: Any, one: Measured, other: Measured) -> Measured:
         if not callable(getattr(whose, "add", None)):

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core import ScenarioError
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DownloadedDataset
 from fedsim.data.images.idx import IdxFiles
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalise import Normalise
-from fedsim.data.sources import catalogue
 
 
 @dataclass(frozen=True, kw_only=True)
-class FetchedImages(IdxFiles):
+class FetchedImages(DownloadedDataset, IdxFiles):
     """Downloaded images in IDX files. A subclass sets `dataset` to its name."""
 
     dataset: str
@@ -34,13 +32,4 @@ class FetchedImages(IdxFiles):
 
     def place(self, folder: str) -> Path:
         """Return the dataset's folder in the cache, which does not depend on the scenario's `folder`."""
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            raise ScenarioError(f"data.dataset: {source.missing()}")
-        return source.folder
-
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the dataset has not been downloaded."""
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            yield self.key, source.missing()
+        return self._require_download().folder

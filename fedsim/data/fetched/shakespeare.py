@@ -12,15 +12,15 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
+from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.files import read
 from fedsim.data.reading.roles import collect_speeches
 from fedsim.data.reading.windows import Windows, encode_characters
-from fedsim.data.sources import catalogue
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shakespeare:
+class Shakespeare(DownloadedDataset):
     """Next-character prediction on Shakespeare, one client per role. Download it with `fedsim data get shakespeare`.
 
     1,083 roles of 37 plays have at least 120 characters. An example is a window of T characters, and its target is the
@@ -40,11 +40,6 @@ class Shakespeare:
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The final share of each role's text, held out as the global test set. No window crosses the split."""
 
-    @property
-    def num_clients(self) -> int | None:
-        """N, or None if the plays determine it."""
-        return self.clients
-
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the shortest role would have no window to train on."""
         train = self.min_characters - int(self.min_characters * self.test_fraction)
@@ -54,12 +49,6 @@ class Shakespeare:
                 f"a role of {self.min_characters} characters has only {train} training characters, but a window of "
                 f"{self.window} needs {self.window + 1}; shorten the window, or raise `min_characters`",
             )
-
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the dataset has not been downloaded."""
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            yield "dataset", source.missing()
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the file of each play by its name, so that the scenario hash can cover it."""
@@ -83,9 +72,7 @@ class Shakespeare:
         return windows.cut(parts, size, "shakespeare")
 
     def _find_play_files(self) -> dict[str, Path]:
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            raise ScenarioError(f"data.dataset: {source.missing()}")
+        source = self._require_download()
         return {name.removesuffix(".txt"): source.folder / name for name in source.files}
 
 

@@ -12,16 +12,15 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core import ScenarioError
+from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.files import read
 from fedsim.data.reading.normalise import Normalise, normalize_data
-from fedsim.data.sources import catalogue
 
 
 @dataclass(frozen=True, kw_only=True)
-class FetchedTable:
+class FetchedTable(DownloadedDataset):
     """A downloaded table. A subclass sets `dataset` to its name and `rows` to its length."""
 
     dataset: str
@@ -37,11 +36,6 @@ class FetchedTable:
     """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     rows: ClassVar[int]
 
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients, N."""
-        return self.clients
-
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if there are too few rows for the clients."""
         train = self.rows - int(self.rows * self.test_fraction)
@@ -51,12 +45,6 @@ class FetchedTable:
                 "clients",
                 f"{self.clients} clients need {needed} training rows, but there are only {train}; use fewer clients",
             )
-
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the dataset has not been downloaded."""
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            yield "dataset", source.missing()
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the file that is read."""
@@ -73,9 +61,7 @@ class FetchedTable:
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     def _find_file(self) -> Path:
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            raise ScenarioError(f"data.dataset: {source.missing()}")
+        source = self._require_download()
         return source.folder / next(iter(source.files))
 
 

@@ -15,6 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
@@ -33,7 +34,7 @@ _NAMES = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class CifarFiles(ABC):
+class CifarFiles(DatasetConfig, ABC):
     """The base class of CIFAR-10 and CIFAR-100. A subclass sets `dataset` and `labels`."""
 
     dataset: str
@@ -54,11 +55,6 @@ class CifarFiles(ABC):
     @abstractmethod
     def labels(self) -> int:
         """The number of classes: 10 or 100."""
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients, N."""
-        return self.clients
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for missing or damaged files."""

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
-import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_per_client, hold_out_within
 from fedsim.data.reading.files import check_file_integrity
 from fedsim.data.reading.leaf import LeafUsers, json_files, read_users
@@ -23,7 +23,7 @@ _READ = 1 << 24
 
 
 @dataclass(frozen=True, kw_only=True)
-class Femnist:
+class Femnist(DatasetConfig):
     """FEMNIST in LEAF's format: 28 x 28 handwritten digits and letters in 62 classes, one client per writer.
 
     Caldas et al., "LEAF: a benchmark for federated settings", 2018. The folder holds .json files with `users` and
@@ -43,11 +43,6 @@ class Femnist:
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     channels: ClassVar[int] = 1
-
-    @property
-    def num_clients(self) -> int | None:
-        """N, or None if the files determine it."""
-        return self.clients
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for missing or damaged files."""
@@ -81,9 +76,9 @@ class Femnist:
         users, held = self.arrays(folder)
         if self.clients is not None and self.clients > len(users.names):
             raise ScenarioError(f"data.clients: {self.clients} given, but {place} has only {len(users.names)} writers")
-        x, test, owners, train = _reshape_to_images(users.x), None, users.owners, None
+        x, test, owners, train = users.x.reshape(-1, 1, _SIDE, _SIDE), None, users.owners, None
         if held is not None:
-            test = _reshape_to_images(held.x), held.y
+            test = held.x.reshape(-1, 1, _SIDE, _SIDE), held.y
         else:
             train = hold_out_within(owners, self.test_fraction, seed)
             owners = owners[train]
@@ -94,9 +89,3 @@ class Femnist:
         place = place_of(self.path, folder)
         inner = place / "train"
         return inner if inner.is_dir() else place
-
-
-def _reshape_to_images(
-    rows: np.ndarray[tuple[int, ...], np.dtype[np.float32]],
-) -> np.ndarray[tuple[int, ...], np.dtype[np.float32]]:
-    return rows.reshape(-1, 1, _SIDE, _SIDE)

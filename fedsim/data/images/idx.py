@@ -15,6 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
+from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
@@ -26,7 +27,7 @@ _ENDS = ("", ".gz")
 _ROLES = ("training images", "training labels", "test images", "test labels")
 
 
-class IdxFiles(ABC):
+class IdxFiles(DatasetConfig, ABC):
     """The base class of datasets in IDX files. A subclass says where the four files are."""
 
     clients: int
@@ -35,11 +36,6 @@ class IdxFiles(ABC):
     test_per_client: float | None
     key: ClassVar[str] = "path"
     channels: ClassVar[int] = 1
-
-    @property
-    def num_clients(self) -> int | None:
-        """The number of clients, N."""
-        return self.clients
 
     @property
     def stems(self) -> tuple[str, str]:

@@ -14,6 +14,7 @@ from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import TREE, InputPath, iterate_files, place_of
+from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import Array, LazyData, row_numbers, with_reader
 from fedsim.data.partitioned import hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
@@ -31,7 +32,7 @@ _SPLITS = frozenset({"test", "val", "valid", "validation"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class ImageFolder:
+class ImageFolder(DatasetConfig):
     """Image files laid out as `class/file` or `client/class/file`, read batch by batch as RGB.
 
     Classes and clients are numbered in the order of their folder names. The defaults are the usual preprocessing of
@@ -63,11 +64,6 @@ class ImageFolder:
     lazy: bool = True
     """Image folders are always read batch by batch, so only `true` is accepted."""
     channels: ClassVar[int] = 3
-
-    @property
-    def num_clients(self) -> int | None:
-        """N, or None if the folders determine it."""
-        return self.clients
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a missing folder, or for keys that do not fit its layout."""

@@ -6,6 +6,8 @@ the largest clients.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 import numpy.typing as npt
 
@@ -39,8 +41,25 @@ def check_enough_examples(examples: int, clients: int, least: int) -> None:
 
 def sort_by_label(labels: Ints, seed: int) -> Ints:
     """Return the example indices sorted by label, in random order within each label."""
-    shuffled = stream(seed, "partition.shuffle").permutation(len(labels))
-    return shuffled[np.argsort(labels[shuffled], kind="stable")]
+    return shuffle_within_groups(labels, seed, "partition.shuffle")
+
+
+def shuffle_within_groups(groups: Ints, seed: int, purpose: str) -> Ints:
+    """Return the example indices sorted by group (a label or a client), in random order within each group."""
+    shuffled = stream(seed, purpose).permutation(len(groups))
+    return shuffled[np.argsort(groups[shuffled], kind="stable")]
+
+
+def assign_each_label(labels: Ints, seed: int, draw_shares: Callable[[int], npt.NDArray[np.float64]]) -> Ints:
+    """Return the client of each example. Each label is divided among the clients in the ratio `draw_shares(label)`."""
+    order = sort_by_label(labels, seed)
+    owners = np.empty(len(labels), np.int64)
+    start = 0
+    for label, count in enumerate(np.bincount(labels).tolist()):
+        if count:
+            owners[order[start : start + count]] = assign_by_shares(count, draw_shares(label))
+            start += count
+    return owners
 
 
 def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
@@ -66,8 +85,7 @@ def fill_small_clients(owners: Ints, clients: int, least: int, seed: int) -> Int
     # The cap frees `spare` examples too many, so some donors keep one more.
     kept[np.flatnonzero(counts > low)[:spare]] += 1
 
-    shuffled = stream(seed, "partition.top_up").permutation(len(owners))
-    order = shuffled[np.argsort(owners[shuffled], kind="stable")]
+    order = shuffle_within_groups(owners, seed, "partition.top_up")
     # The rank of each example within its client, in random order.
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
     given = order[rank >= np.repeat(kept, counts)]

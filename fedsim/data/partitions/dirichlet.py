@@ -9,13 +9,7 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import (
-    Ints,
-    assign_by_shares,
-    check_enough_examples,
-    fill_small_clients,
-    sort_by_label,
-)
+from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, fill_small_clients
 from fedsim.data.partitions.config import Dealing
 
 
@@ -33,23 +27,16 @@ class Dirichlet(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """A client with fewer examples than this receives random examples from the largest clients."""
 
+    by_label = True
+
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         check_enough_examples(len(labels), clients, self.min_examples)
-        order = sort_by_label(labels, seed)
-        owners = np.empty(len(labels), np.int64)
-        start = 0
-        for label, count in enumerate(np.bincount(labels).tolist()):
-            if count:
-                shares = stream(seed, "partition.dirichlet", label).dirichlet(np.full(clients, self.alpha))  # (N,)
-                owners[order[start : start + count]] = assign_by_shares(count, shares)
-                start += count
+        alphas = np.full(clients, self.alpha)
+        owners = assign_each_label(
+            labels, seed, lambda label: stream(seed, "partition.dirichlet", label).dirichlet(alphas)
+        )
         return fill_small_clients(owners, clients, self.min_examples, seed)
-
-    @property
-    def by_label(self) -> bool:
-        """Always True: the partition uses the labels."""
-        return True
 
     @property
     def least(self) -> int:

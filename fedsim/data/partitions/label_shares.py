@@ -36,6 +36,8 @@ class LabelShares(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """A client with fewer examples than this receives random examples from the largest clients."""
 
+    by_label = True
+
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         check_enough_examples(len(labels), clients, self.min_examples)
@@ -44,11 +46,6 @@ class LabelShares(Dealing):
         return fill_small_clients(
             divide_by_shares(labels, shares, sort_by_label(labels, seed)), clients, self.min_examples, seed
         )
-
-    @property
-    def by_label(self) -> bool:
-        """Always True: the partition uses the labels."""
-        return True
 
     @property
     def least(self) -> int:

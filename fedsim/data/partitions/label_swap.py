@@ -35,6 +35,8 @@ class LabelSwap(Dealing):
     of: AnyPoolPartition = IID
     """The partition that divides the examples among the clients."""
 
+    by_label = True
+
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         return self.of.owners(labels, clients, seed)
@@ -69,11 +71,6 @@ class LabelSwap(Dealing):
         if self.who == "drawn":
             return np.sort(stream(seed, "partition.label_swap").permutation(clients)[:count])
         return np.arange(count) if self.who == "first" else np.arange(clients - count, clients)
-
-    @property
-    def by_label(self) -> bool:
-        """Always True: the partition uses the labels."""
-        return True
 
     @property
     def least(self) -> int:

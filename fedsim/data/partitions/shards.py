@@ -25,6 +25,8 @@ class Shards(Dealing):
     per_client: Annotated[int, Ge(1)] = 2
     """The number of shards per client, which is roughly the number of labels that a client has."""
 
+    by_label = True
+
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         check_enough_examples(len(labels), clients, self.per_client)
@@ -34,11 +36,6 @@ class Shards(Dealing):
         owners = np.empty(len(labels), np.int64)
         owners[sort_by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
         return owners
-
-    @property
-    def by_label(self) -> bool:
-        """Always True: the partition uses the labels."""
-        return True
 
     @property
     def least(self) -> int:

@@ -26,6 +26,8 @@ class Similarity(Dealing):
     share: Annotated[float, Ge(0), Le(1)]
     """The fraction of each client's examples that is assigned at random: 1 is IID, and 0 is sorted by label."""
 
+    by_label = True
+
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         count = len(labels)
@@ -42,8 +44,3 @@ class Similarity(Dealing):
         owners[order[rest[order]]] = np.repeat(ids, block)
         owners[shuffled[:alike]] = np.repeat(ids, whole - block)  # Fill the clients up to equal sizes.
         return owners
-
-    @property
-    def by_label(self) -> bool:
-        """Always True: the partition uses the labels."""
-        return True

@@ -9,14 +9,9 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
+from fedsim.core.contracts import Vector
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import (
-    Ints,
-    assign_by_shares,
-    check_enough_examples,
-    fill_small_clients,
-    sort_by_label,
-)
+from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, fill_small_clients
 from fedsim.data.partitions.config import Dealing
 
 
@@ -41,6 +36,8 @@ class TwoTier(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """A client with fewer examples than this receives random examples from the largest clients."""
 
+    by_label = True
+
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,).
 
@@ -53,24 +50,14 @@ class TwoTier(Dealing):
         if not 0 < fast < clients:
             text = f"{self.share:g} of {clients} clients leaves one tier empty; choose a share closer to 0.5"
             raise ScenarioError(f"data.partition.share: {text}")
-        order = sort_by_label(labels, seed)
-        owners = np.empty(len(labels), np.int64)
-        start = 0
-        for label, count in enumerate(np.bincount(labels).tolist()):
-            if count:
-                rng = stream(seed, "partition.two_tier", label)
-                between = rng.dirichlet(self.tilt * np.array([self.share, 1 - self.share]))
-                inside = [rng.dirichlet(np.full(size, self.alpha)) for size in (fast, clients - fast)]
-                # (N,), the fast tier first
-                shares = np.concatenate([part * draw for part, draw in zip(between, inside, strict=True)])
-                owners[order[start : start + count]] = assign_by_shares(count, shares)
-                start += count
-        return fill_small_clients(owners, clients, self.min_examples, seed)
 
-    @property
-    def by_label(self) -> bool:
-        """Always True: the partition uses the labels."""
-        return True
+        def draw_shares(label: int) -> Vector:
+            rng = stream(seed, "partition.two_tier", label)
+            between = rng.dirichlet(self.tilt * np.array([self.share, 1 - self.share]))
+            within = [rng.dirichlet(np.full(size, self.alpha)) for size in (fast, clients - fast)]
+            return np.concatenate([part * draw for part, draw in zip(between, within, strict=True)])
+
+        return fill_small_clients(assign_each_label(labels, seed, draw_shares), clients, self.min_examples, seed)
 
     @property
     def least(self) -> int:

@@ -109,7 +109,7 @@ def check_arrays(
         yield "path", f"{source} lacks {' and '.join(missing)}; it holds {', '.join(names) or 'nothing'}"
     for name in needed:
         if name in arrays:
-            found = _check_features(arrays, name) if name.startswith("x") else _label_problem(arrays, name)
+            found = _check_features(arrays, name) if name.startswith("x") else _check_labels(arrays, name)
             yield from (("path", f"{source}: {text}") for text in found)
     if column is not None and column in arrays and "y" in arrays:
         for text in _check_column(arrays, column, source):
@@ -156,11 +156,9 @@ def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[s
     ------
     ScenarioError : there is a layout, but the arrays are not images with three or four axes.
     """
-    if layout is None:
-        return dict(arrays)
     found = dict(arrays)
     for name in ("x", "x_test"):
-        if name in arrays:
+        if layout is not None and name in arrays:
             for text in check_image_layout(arrays[name], name):
                 raise ScenarioError(f"data.layout: {text}")
             if layout == "channels_last" and arrays[name].ndim == 4:
@@ -182,7 +180,7 @@ def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Ite
         yield f"{name} should be numbers, shape (n, ...), got {_describe_array(x)}"
 
 
-def _label_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
+def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     y, x = arrays[name], arrays.get(name.replace("y", "x", 1))
     if y.dtype.hasobject:
         yield _describe_python_objects(name, "int")
@@ -228,9 +226,7 @@ def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tok
             x = x.astype(np.float32)
         if not np.isfinite(x).all():
             raise ScenarioError(f"data.path: {source}: {describe_nonfinite_value(name, _find_first_nonfinite_row(x))}")
-    if x.ndim == 1:
-        return x[:, None]
-    return x[:, None] if x.ndim == 3 else x
+    return x[:, None] if x.ndim in (1, 3) else x
 
 
 BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subtract their minimum"

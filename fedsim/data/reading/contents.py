@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.data.reading.headers import read_npy_header
+
 MOST = 1 << 28
 _CHUNK_BYTES = 1 << 22
 
@@ -43,9 +45,7 @@ def looks_like_pixels(path: Path, name: str) -> bool:
 def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[Any], Callable[[int], int]]]:
     """Yield (flat index of the chunk, its values, a function from a flat index to its row), in file order."""
     with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as member:
-        version = np.lib.format.read_magic(member)
-        read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-        shape, by_column, dtype = read(member)
+        shape, by_column, dtype = read_npy_header(member)
         rows, width = shape[0], max(1, int(np.prod(shape[1:], dtype=np.int64)))
 
         def row_of(place: int) -> int:

@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from fedsim.core.config.accepted import is_accepted
 from fedsim.data.reading.frames import CLIENT, ColumnNames, convert_frame
+from fedsim.data.reading.table_columns import format_names
 from fedsim.plugins.content_hash import as_array, is_array, is_dataset, is_frame, is_hub, is_items
 from fedsim.plugins.dataset_cache import (
     CachedItems,
@@ -292,7 +293,7 @@ def resolve_columns(columns: ColumnNames, held: Sequence[Any], what: str) -> Col
     """
     label = columns.label or next((name for name in LABELS if name in held), None)
     if label is None:
-        raise InvalidPluginError(f"{what} needs `label`, the column to predict; its columns are {_format_names(held)}")
+        raise InvalidPluginError(f"{what} needs `label`, the column to predict; its columns are {format_names(held)}")
     _require_columns(held, replace(columns, label=label))
     return replace(columns, label=label)
 
@@ -304,13 +305,8 @@ def _require_columns(held: Sequence[Any], columns: ColumnNames) -> None:
         *(("features", n) for n in columns.features or ()),
     ):
         if name is not None and name not in held:
-            hint = did_you_mean(name, map(str, held)) or f"; it has {_format_names(held)}"
+            hint = did_you_mean(name, map(str, held)) or f"; it has {format_names(held)}"
             raise InvalidPluginError(f"{key}: there is no column {name!r}{hint}")
-
-
-def _format_names(names: Any) -> str:
-    listed = [str(name) for name in names]
-    return ", ".join(listed[:12]) + (", ..." if len(listed) > 12 else "")
 
 
 def feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str]:
@@ -325,7 +321,7 @@ def feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]
     if not names:
-        raise InvalidPluginError(f"there is no column of numbers beside {columns.label}; it has {_format_names(read)}")
+        raise InvalidPluginError(f"there is no column of numbers beside {columns.label}; it has {format_names(read)}")
     for name in names:
         if read[name].dtype.kind not in "fiub":
             raise InvalidPluginError(

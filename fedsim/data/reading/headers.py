@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import zipfile
 import zlib
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
@@ -39,15 +38,17 @@ class ArrayHeader:
 
 def read_array_headers(path: Path) -> dict[str, ArrayHeader]:
     """Return the header of every array in an .npz file; raises one of `UNREADABLE` for a damaged file."""
+    headers = {}
     with zipfile.ZipFile(path) as archive:
-        return dict(_read_array_headers(archive))
+        for name in archive.namelist():
+            if name.endswith(".npy"):
+                with archive.open(name) as member:
+                    shape, _, dtype = read_npy_header(member)
+                headers[name.removesuffix(".npy")] = ArrayHeader(dtype, shape)
+    return headers
 
 
-def _read_array_headers(archive: zipfile.ZipFile) -> Iterator[tuple[str, ArrayHeader]]:
-    for name in archive.namelist():
-        if name.endswith(".npy"):
-            with archive.open(name) as member:
-                version = np.lib.format.read_magic(member)
-                read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-                shape, _, dtype = read(member)
-            yield name.removesuffix(".npy"), ArrayHeader(dtype, shape)
+def read_npy_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    """Read the header of an open .npy file. Return the shape, whether the array is in Fortran order, and the dtype."""
+    is_version_1 = np.lib.format.read_magic(file) == (1, 0)
+    return (np.lib.format.read_array_header_1_0 if is_version_1 else np.lib.format.read_array_header_2_0)(file)

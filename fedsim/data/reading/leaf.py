@@ -12,9 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
+from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import read
-
-Ints = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,13 @@ class Statistics:
         if len(self.mean) != len(self.std):
             yield "std", f"must have as many entries as `mean` ({len(self.mean)}), got {len(self.std)}"
 
+    def to_arrays(self, channels: int) -> tuple[Vector, Vector]:
+        """Return the means and the standard deviations. Raise ScenarioError unless there is one per channel."""
+        if len(self.mean) != channels:
+            text = f"give one number per channel: expected {channels}, got {len(self.mean)}"
+            raise ScenarioError(f"data.normalise.mean: {text}")
+        return np.array(self.mean), np.array(self.std)
+
 
 Normalise = Statistics | Literal["channel"] | None
 """Given statistics, or `channel` for those of the training examples. None leaves the features unchanged."""
@@ -55,10 +62,7 @@ def normalize_data(data: Partitioned, how: Normalise) -> Partitioned:
         raise ScenarioError("data.normalise: cannot be applied to token ids; remove it")
     channels = data.input_shape[0]
     if isinstance(how, Statistics):
-        if len(how.mean) != channels:
-            text = f"give one number per channel: expected {channels}, got {len(how.mean)}"
-            raise ScenarioError(f"data.normalise.mean: {text}")
-        mean, std = np.array(how.mean), np.array(how.std)
+        mean, std = how.to_arrays(channels)
     else:
         mean, std = _measure_channels(data.x, data.order, data.divisor)
     shape = (channels, *[1] * (len(data.input_shape) - 1))

@@ -103,9 +103,10 @@ class ParsedTable:
     warnings: tuple[tuple[str, str], ...]
 
 
-def format_names(names: Sequence[str]) -> str:
-    """Return the first names, separated by commas."""
-    return ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")
+def format_names(names: Iterable[object]) -> str:
+    """Join names with commas for a message. A long list is cut short with an ellipsis."""
+    texts = [str(name) for name in names]
+    return ", ".join(texts[:MAX_LISTED]) + (", ..." if len(texts) > MAX_LISTED else "")
 
 
 def find_column(file: TableFile, name: str, key: str) -> int:

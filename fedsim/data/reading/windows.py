@@ -84,18 +84,9 @@ def encode_characters(texts: Sequence[str]) -> tuple[list[Ints], int]:
     >>> [part.tolist() for part in encode_characters(["ca", "b"])[0]]
     [[2, 0], [1]]
     """
-    codes = [_encode_code_points(text) for text in texts]
+    codes = [np.frombuffer(text.encode("utf-32-le"), np.uint32) for text in texts]
     alphabet = np.unique(np.concatenate(codes))
     return [np.searchsorted(alphabet, part).astype(np.int64) for part in codes], len(alphabet)
-
-
-def _encode_code_points(text: str) -> Ints:
-    """Return the characters' code points.
-
-    >>> _encode_code_points("az").tolist()
-    [97, 122]
-    """
-    return np.frombuffer(text.encode("utf-32-le"), np.uint32).astype(np.int64)
 
 
 def _split_inputs_and_targets(windows: Ints) -> tuple[Ints, Ints]:

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, predict_labels, to_float_arrays
+from fedsim.task.metric import MeanMetric, Measured, predict_labels, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class Accuracy(TaskMetric):
+class Accuracy(MeanMetric):
     """The fraction of correctly predicted labels. Each token, and each label of a multi-label target, counts once."""
 
     kind: Literal["accuracy"] = "accuracy"
@@ -25,8 +25,3 @@ class Accuracy(TaskMetric):
     def measure(self, output: Tensor, y: Tensor) -> Measured:
         """Return the number of correct predictions and the number of labels."""
         return to_float_arrays((predict_labels(output, y) == y).sum(), y.numel())
-
-    def value(self, whole: Measured) -> float:
-        """Return correct / total."""
-        right, count = whole
-        return float(right / count)

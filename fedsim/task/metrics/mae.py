@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
+from fedsim.task.metric import MeanMetric, Measured, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class MeanAbsoluteError(TaskMetric):
+class MeanAbsoluteError(MeanMetric):
     """The mean of |output - y| over all elements of the targets."""
 
     kind: Literal["mae"] = "mae"
@@ -24,8 +24,3 @@ class MeanAbsoluteError(TaskMetric):
     def measure(self, output: Tensor, y: Tensor) -> Measured:
         """Return the sum of absolute errors and the number of elements."""
         return to_float_arrays((output.double() - y.double()).abs().sum(), y.numel())
-
-    def value(self, whole: Measured) -> float:
-        """Return the mean."""
-        total, count = whole
-        return float(total / count)

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
+from fedsim.task.metric import MeanMetric, Measured, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class MeanSquaredError(TaskMetric):
+class MeanSquaredError(MeanMetric):
     """The mean of (output - y)^2 over all elements of the targets."""
 
     kind: Literal["mse"] = "mse"
@@ -24,8 +24,3 @@ class MeanSquaredError(TaskMetric):
     def measure(self, output: Tensor, y: Tensor) -> Measured:
         """Return the sum of squared errors and the number of elements."""
         return to_float_arrays((output.double() - y.double()).square().sum(), y.numel())
-
-    def value(self, whole: Measured) -> float:
-        """Return the mean."""
-        total, count = whole
-        return float(total / count)

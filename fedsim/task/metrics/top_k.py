@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge, Le
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
+from fedsim.task.metric import MeanMetric, Measured, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class TopK(TaskMetric):
+class TopK(MeanMetric):
     """The fraction of labels among the k highest-scoring classes; `top_5` is short for `{kind: top_k, k: 5}`.
 
     Ties go to the class with the lower index.
@@ -48,8 +48,3 @@ class TopK(TaskMetric):
         # counts worse classes, so that a NaN score is never a hit
         worse = ((output < own) | ((output == own) & later)).sum(1)
         return to_float_arrays((output.shape[1] - worse <= self.k).sum(), len(y))
-
-    def value(self, whole: Measured) -> float:
-        """Return hits / total."""
-        found, count = whole
-        return float(found / count)
