@@ -1,4 +1,4 @@
-"""Datasets and their partitions. Each dataset is one file, named after its value of `data.dataset`."""
+"""Datasets, and their partition among the clients. Each dataset is a file named after its `data.dataset` value."""
 
 from __future__ import annotations
 
@@ -16,8 +16,18 @@ __all__ = ["Partitioned", "QuadraticData", "SyntheticData", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the config class of each dataset by its name in `data: {dataset: ...}`."""
-    found = discover(__name__, __path__, "dataset")
+    """Return the config class of each built-in dataset.
+
+    Returns
+    -------
+    A dict whose keys are the values that `data.dataset` accepts.
+
+    Examples
+    --------
+    >>> catalogue()["digits"](clients=5).load(seed=1).num_clients
+    5
+    """
+    classes = discover(__name__, __path__, "dataset")
     for package in (fetched, images):
-        found |= discover(package.__name__, package.__path__, "dataset")
-    return dict(sorted(found.items()))
+        classes |= discover(package.__name__, package.__path__, "dataset")
+    return dict(sorted(classes.items()))

@@ -1,4 +1,4 @@
-"""The dataset `digits`."""
+"""The dataset `digits`: small images of handwritten digits that come with scikit-learn."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, 
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalise import Normalise, normalize_data
 
-_IMAGES = 1797
+_NUM_IMAGES = 1797
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,17 +38,17 @@ class Digits(DatasetConfig):
     partition: AnyPoolPartition = IID
     """How the images are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share held out as the global test set before partitioning, stratified by label."""
+    """The fraction of the images that is held out as the global test set, stratified by label."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of its examples that each client holds out as its own test set for `evaluate.clients`; null for none.
-    """
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     channels: ClassVar[int] = 1
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if there are too few images for the clients."""
-        train = _IMAGES - int(_IMAGES * self.test_fraction)
+        """Yield a (scenario key, error message) pair if there are too few images for the clients."""
+        train = _NUM_IMAGES - int(_NUM_IMAGES * self.test_fraction)
         needed = self.clients * self.partition.least
         if needed > train:
             yield (
@@ -57,8 +57,8 @@ class Digits(DatasetConfig):
             )
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the images from scikit-learn's data file. Importing the package itself would take seconds."""
-        table = _load_table(_bundled_file())
+        """Read the images from scikit-learn's data file and partition them. Importing scikit-learn would be slow."""
+        table = _load_table(_find_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         y = table[:, 64].copy()
         train = hold_out(y, self.test_fraction, seed)
@@ -69,17 +69,17 @@ class Digits(DatasetConfig):
 
 @cache
 def _load_table(file: Path) -> npt.NDArray[np.int64]:
-    """Return the pixels and the label of every image, (1797, 65). The result is cached for the seeds of a study."""
+    """Read the digits file into an array with one row per image: 64 pixels, then the label. The result is cached."""
     with gzip.open(file, "rt") as lines:
         return np.loadtxt(lines, delimiter=",", dtype=np.int64)
 
 
-def _bundled_file() -> Path:
+def _find_bundled_file() -> Path:
     spec = find_spec("sklearn")
-    for place in (spec.submodule_search_locations or ()) if spec else ():
-        found = Path(place, "datasets", "data", "digits.csv.gz")
-        if found.is_file():
-            return found
+    for package_folder in (spec.submodule_search_locations or ()) if spec else ():
+        file = Path(package_folder, "datasets", "data", "digits.csv.gz")
+        if file.is_file():
+            return file
     raise ScenarioError(
         "data.dataset: digits needs the file datasets/data/digits.csv.gz of scikit-learn, which was not found; run "
         "pip install scikit-learn"

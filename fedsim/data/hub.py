@@ -1,4 +1,4 @@
-"""The dataset `hub`: the Hugging Face hub through flwr-datasets, an optional extra."""
+"""The dataset `hub`: any dataset on the Hugging Face Hub, loaded with the optional package flwr-datasets."""
 
 from __future__ import annotations
 
@@ -40,48 +40,51 @@ class Hub(DatasetConfig):
     path: Annotated[str, Reads(or_name=True)]
     """The dataset's name on the Hub, such as ylecun/mnist, or a folder relative to the scenario file."""
     subset: str | None = None
-    """The configuration to load, if the dataset has several."""
+    """The name of the dataset's configuration on the Hub, if it has several."""
     features: str = "image"
-    """The feature column."""
+    """The name of the column that holds the model's inputs."""
     labels: str = "label"
-    """The column of integer labels."""
+    """The name of the column that holds the integer labels."""
     train: str = "train"
-    """The split that is divided among the clients."""
+    """The name of the dataset split that is divided among the clients for training."""
     test: str | None = "test"
-    """The split for global evaluation. If null, `test_fraction` of the training split is held out."""
+    """The name of the dataset split for global evaluation. If null, `test_fraction` of the training split is held
+    out."""
     clients: Annotated[int, Ge(1)] | None = None
     """The number of clients. It is optional with the natural partition."""
     partition: AnyPartition = IID
     """How the examples are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share held out if `test` is null: stratified by label, or by client for the natural partition."""
+    """The fraction of the examples that is held out as the test set if `test` is null. The split is stratified by
+    label, or by client for the natural partition."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     lazy: bool = field(default=False, metadata=LATER)
     """Read the features batch by batch, instead of loading them into memory."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
+        """Yield a (scenario key, error message) pair for each conflict between the options."""
         if self.clients is None and not isinstance(self.partition, Natural):
-            yield "clients", f"is required by the {self.partition.kind} partition"
+            yield "clients", f"is required by the {self.partition.kind} partition; set the number of clients"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when the extra is not installed."""
+        """Yield a (scenario key, error message) pair if the package flwr-datasets is not installed."""
         if find_spec("flwr_datasets") is None:
-            yield "dataset", "hub needs the package flwr-datasets: pip install flwr-datasets"
+            yield "dataset", "hub needs the package flwr-datasets; run pip install flwr-datasets"
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the files of a local folder by their relative paths. A dataset on the Hub has none."""
+        """Return the files of a local dataset folder, for the scenario hash. A dataset on the Hub has none."""
         local = place_of(self.path, folder)
-        found = sorted(file for file in local.rglob("*") if file.is_file()) if local.is_dir() else []
-        names = {file.relative_to(local).as_posix(): file for file in found}
+        files = sorted(file for file in local.rglob("*") if file.is_file()) if local.is_dir() else []
+        names = {file.relative_to(local).as_posix(): file for file in files}
         # Hidden files are not part of the data.
         return {"path": {name: file for name, file in names.items() if "/." not in f"/{name}"}}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Load the splits, downloading them the first time, and partition the examples."""
+        """Load the training and test splits, downloading them if needed, and partition the training examples."""
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         from flwr_datasets import FederatedDataset
@@ -90,13 +93,15 @@ class Hub(DatasetConfig):
         name = str(local) if local.is_dir() else self.path
         # Shuffling would make the partition depend on a seed of flwr-datasets.
         source = FederatedDataset(dataset=name, subset=self.subset, partitioners={}, shuffle=False)
-        owner = self.partition.column if isinstance(self.partition, Natural) else None
-        columns = {"x": self.features, "y": self.labels} | ({} if owner is None else {owner: owner})
+        client_column = self.partition.column if isinstance(self.partition, Natural) else None
+        columns = {"x": self.features, "y": self.labels} | (
+            {} if client_column is None else {client_column: client_column}
+        )
         splits = {"train": _load_split(source, name, self.train, columns.values())}
         if self.test is not None:
             splits["test"] = _load_split(source, name, self.test, (self.features, self.labels))
         divisor = 255.0 if _is_image(splits["train"], self.features) else 1.0
-        partitioned = partial(
+        partition = partial(
             partition_arrays,
             clients=self.clients,
             partition=self.partition,
@@ -104,25 +109,25 @@ class Hub(DatasetConfig):
             seed=seed,
         )
         if self.lazy:
-            named = ColumnNames(label=self.labels, features=(self.features,))
+            column_names = ColumnNames(label=self.labels, features=(self.features,))
             try:
-                rows, reader = index_datasets(splits, named, owner, f"data.path: {name}")
+                rows, reader = index_datasets(splits, column_names, client_column, f"data.path: {name}")
             except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
             data = hold_out_per_client(
-                partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed
+                partition(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed
             )
             return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with summing_loaded_sizes():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
                 arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})
-        data = partitioned(arrays, name, divisor=divisor, tokens=self.normalise is None)
+        data = partition(arrays, name, divisor=divisor, tokens=self.normalise is None)
         return normalize_data(hold_out_per_client(data, self.test_per_client, seed), self.normalise)
 
 
 def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> Any:
-    """Return a split of the dataset `name`, after checking that it has the columns."""
+    """Return one split of a Hugging Face dataset. Raise ScenarioError if it lacks one of the `columns`."""
     try:
         table = source.load_split(split)
     except (OSError, ValueError) as error:
@@ -136,7 +141,7 @@ def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> A
 
 
 def _load_columns(table: Any, columns: dict[str, str]) -> dict[str, Array]:
-    """Load some columns of a split. `columns` maps the name of each array to its column."""
+    """Load columns of a Hugging Face dataset as NumPy arrays. `columns` maps each array's name to its column."""
     arrays, table = {}, table.with_format("numpy")
     warn_if_rows_are_large(table.select_columns(list(dict.fromkeys(columns.values()))))
     for key, column in columns.items():

@@ -1,4 +1,4 @@
-"""Lazy client data: the targets and the partition are in memory, and features are read batch by batch.
+"""Lazy loading of client data: the targets and the partition are in memory, and features are read batch by batch.
 
 Partitions never look at features. So fedsim partitions row numbers in place of examples, with the same code as for
 arrays, and `with_reader` then attaches the object that reads a row.
@@ -29,39 +29,39 @@ Array = npt.NDArray[Any]
 ALIGNMENT = 64
 """Batches start at a multiple of this many bytes, as PyTorch's own tensors do, so training need not copy them."""
 MEASURED_EXAMPLES = 1024
-"""`normalise: channel` measures lazy data on at most this many training examples."""
+"""For lazily loaded data, `normalise: channel` computes its statistics from at most this many training examples."""
 
 
 class ExampleError(ScenarioError):
-    """An example cannot be read. This stops the run, because no client is at fault."""
+    """A lazily loaded example cannot be read. This stops the run, instead of counting as a client failure."""
 
 
 class ExampleReader(Protocol):
-    """Reads the features of single examples. It is pickled and sent to the hosts."""
+    """The interface for reading one example at a time from disk. Readers are pickled and sent to the workers."""
 
     @property
     def uses_global_generators(self) -> bool:
-        """Whether it runs user code that may draw from the global generators of Python, NumPy or PyTorch."""
+        """Whether reading runs user code that may use the global random generators of Python, NumPy or PyTorch."""
 
     def reading(self) -> AbstractContextManager[Any]:
         """Return the context manager that surrounds the `read` calls of one batch."""
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
-        """Return the features of a row. Random draws depend only on `key`. Raises `ExampleError`."""
+        """Return the features of example number `row`, or raise `ExampleError`. `key` seeds any random transforms."""
 
     def describe(self, row: int) -> str:
-        """Return the scenario key and the name of a row, as the start of an error message."""
+        """Return the scenario key and the name of an example, as a prefix for error messages."""
 
 
 @dataclass(frozen=True, eq=False)
 class LazyArray:
-    """Features (n, *shape) that are read when they are indexed along the first axis.
+    """An array-like object of features, which reads examples from disk only when they are indexed.
 
     Attributes
     ----------
-    rows : (n,) the reader's row for each example.
+    rows : for each example, the row number that is passed to `reader`.
     read_shape : the shape in which the reader returns an example.
-    example_shape : the shape of an example here, with at least one axis, and with channels first for images.
+    example_shape : the shape of an example in this array, with at least one axis, and with channels first for images.
     dtype : int64 for tokens, otherwise float32.
     channels_last : whether the reader's last axis is moved to the front.
     divisor, mean, std : the features are (x / divisor - mean) / std.
@@ -100,22 +100,24 @@ class LazyArray:
 
     @property
     def nbytes(self) -> int:
-        """The bytes held in memory: only the row numbers."""
+        """The size in memory in bytes. Only the row numbers count, because the features are not loaded."""
         return self.rows.nbytes
 
     def astype(self, dtype: npt.DTypeLike) -> LazyArray:
-        """Return the same features in another type, without reading them."""
+        """Return a lazy array that gives the features in another dtype. Nothing is read yet."""
         return replace(self, dtype=np.dtype(dtype))
 
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
-        """Read some of the reader's rows (B,), each with its key, and return scaled features (B, *example_shape)."""
+        """Read a batch of examples by row number and scale them. `keys` holds one random seed per example."""
         x = _allocate_aligned((len(rows), *self.example_shape), self.dtype)
         with self.reader.reading():
-            for place, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
-                one = self._check_example(self.reader.read(row, key, training=training), row)
-                x[place] = np.moveaxis(one, -1, 0) if self.channels_last else one
-                if one.dtype.kind == "f" and not np.isfinite(x[place]).all():
-                    raise ExampleError(f"{self.reader.describe(row)} holds NaN or infinite numbers; fix or remove it")
+            for index, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
+                example = self._check_example(self.reader.read(row, key, training=training), row)
+                x[index] = np.moveaxis(example, -1, 0) if self.channels_last else example
+                if example.dtype.kind == "f" and not np.isfinite(x[index]).all():
+                    raise ExampleError(
+                        f"{self.reader.describe(row)} contains NaN or infinite numbers; fix or remove it"
+                    )
         # These float32 operations are those of `Partitioned`, so lazy and in-memory data are bitwise identical.
         if self.divisor != 1.0:
             x /= np.float32(self.divisor)
@@ -124,37 +126,38 @@ class LazyArray:
             x /= self.std
         return x
 
-    def _check_example(self, one: Array, row: int) -> Array:
-        if one.shape != self.read_shape:
-            text = f"has shape {one.shape}, but the first example has {self.read_shape}; give all examples one size"
+    def _check_example(self, example: Array, row: int) -> Array:
+        if example.shape != self.read_shape:
+            text = f"has shape {example.shape}, but the first example has {self.read_shape}; give all examples one size"
             raise ExampleError(f"{self.reader.describe(row)} {text}")
-        if one.dtype.kind not in ("iub" if self.dtype == np.int64 else "fiub"):
-            raise ExampleError(f"{self.reader.describe(row)} has type {one.dtype}, but {self.dtype} is needed")
-        return one
+        if example.dtype.kind not in ("iub" if self.dtype == np.int64 else "fiub"):
+            raise ExampleError(f"{self.reader.describe(row)} has type {example.dtype}, but {self.dtype} is needed")
+        return example
 
 
 @dataclass(frozen=True)
 class LazyData(Partitioned):
-    """`Partitioned` data in which `x` and `test.x` are `LazyArray`s."""
+    """Partitioned client data whose training and test features are read on demand instead of held in memory."""
 
     @property
     def features(self) -> LazyArray:
-        """The features `x`, typed as a `LazyArray`."""
+        """The training features `x`, which are read from disk when they are indexed."""
         return cast("LazyArray", self.x)
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Read the examples at `positions` (C, B) of the C `clients`, without training transforms."""
+        """Read the examples at `positions` (clients, batch) of the given clients, without random augmentation."""
         index = self.index_of(clients, positions)
         return Examples(self.features[index], self.y[index])
 
     def take(self, index: Ints) -> Examples:
-        """Select the examples at the given indices (n,), without reading their features."""
+        """Select examples by their indices in the whole dataset, without reading their features yet."""
         return Examples(cast("Any", replace(self.features, rows=self.features.rows[index])), self.y[index])
 
     def batches(self, clients: Ints, positions: Ints, sizes: Ints, round: int, first: int) -> Examples:
-        """Read training batches with new random transforms, and return x (C, K * B, ...) and y.
+        """Read the training batches of several clients and local steps, with new random augmentation.
 
-        `positions` (C, K, B) and `sizes` (C, K) describe the steps `first`, `first` + 1, ... of the clients (C,).
+        `positions` has the shape (clients, steps, batch) and `sizes` has (clients, steps). They describe the local
+        steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
         """
         features, (count, steps, width) = self.features, positions.shape
         index = self.index_of(clients, positions.reshape(count, -1))
@@ -168,7 +171,7 @@ class LazyData(Partitioned):
 
 
 def row_numbers(start: int, stop: int) -> Ints:
-    """Return the column (n, 1) of row numbers that stands in for features while the examples are partitioned."""
+    """Return a column of row numbers, which replaces the real features while the examples are partitioned."""
     return np.arange(start, stop, dtype=np.int64)[:, None]
 
 
@@ -181,7 +184,9 @@ def with_reader(
     normalise: Normalise,
     channels_last: bool = False,
 ) -> LazyData:
-    """Turn partitioned `row_numbers` into lazy data. This reads one example to find the shape and the type.
+    """Return lazily loaded client data, given partitioned row numbers and a reader for those rows.
+
+    This reads one example to find the shape and the dtype of the features.
 
     Parameters
     ----------
@@ -201,14 +206,14 @@ def with_reader(
             "data.divide_by: the features are bytes (uint8); write `divide_by: 255` to train on numbers in [0, 1], "
             "or `divide_by: 1` to train on 0 to 255"
         )
-    divisor, moved = divisor or 1.0, channels_last and first.ndim == 3
+    divisor, move_channels = divisor or 1.0, channels_last and first.ndim == 3
     dtype = np.dtype(np.int64 if first.dtype == np.int64 and divisor == 1.0 and normalise is None else np.float32)
-    shape = np.moveaxis(first, -1, 0).shape if moved else first.shape
+    shape = np.moveaxis(first, -1, 0).shape if move_channels else first.shape
     shape = (1, *shape) if first.ndim in (0, 2) else shape  # A number is one feature, and a matrix is one channel.
-    x = LazyArray(reader, rows, first.shape, shape, dtype, seed, moved, divisor)
+    x = LazyArray(reader, rows, first.shape, shape, dtype, seed, move_channels, divisor)
     if normalise is not None:
         x = _normalize_channels(x, normalise, numbered.order)
-    values = {one.name: getattr(numbered, one.name) for one in fields(Partitioned)}
+    values = {field.name: getattr(numbered, field.name) for field in fields(Partitioned)}
     test = Examples(cast("Any", replace(x, rows=test_rows)), numbered.test.y)
     return LazyData(**values | {"x": x, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
 
@@ -220,9 +225,13 @@ def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
     return memory[start : start + size].view(dtype).reshape(shape)
 
 
-def _normalize_channels(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
+def _normalize_channels(x: LazyArray, normalization: Normalise, training: Ints) -> LazyArray:
     channels = x.example_shape[0]
-    mean, std = how.to_arrays(channels) if isinstance(how, Statistics) else _measure_channels(x, np.sort(training))
+    mean, std = (
+        normalization.to_arrays(channels)
+        if isinstance(normalization, Statistics)
+        else _measure_channels(x, np.sort(training))
+    )
     shape = (channels, *[1] * (len(x.example_shape) - 1))
     return replace(x, mean=mean.astype(np.float32).reshape(shape), std=std.astype(np.float32).reshape(shape))
 

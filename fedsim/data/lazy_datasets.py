@@ -23,12 +23,12 @@ from fedsim.plugins.reference import Sources, resolve_object
 
 log = logging.getLogger(__name__)
 
-_QUICK_SCAN = 1000
-"""A dataset of up to this many items is scanned for its targets without a warning."""
+_MAX_SILENT_SCAN = 1000
+"""fedsim warns if it must read more than this many items of a dataset only to find their targets."""
 
 
 class HubRows:
-    """The features of a Hugging Face dataset, by row. A transform set with `with_transform` is applied.
+    """Gives the features of a Hugging Face dataset row by row. A transform set with `with_transform` is applied.
 
     Attributes
     ----------
@@ -45,8 +45,8 @@ class HubRows:
         self.image = not self.transformed and type(table.features[self.names[0]]).__name__ == "Image"
         self._table = table if self.transformed else table.select_columns(self.names)
 
-    def __getitem__(self, place: int) -> Array:
-        row = self._table[place]
+    def __getitem__(self, index: int) -> Array:
+        row = self._table[index]
         if len(self.names) > 1:
             return np.array([row[name] for name in self.names], np.float32)
         x = as_array(row[self.names[0]])
@@ -55,13 +55,13 @@ class HubRows:
 
 @dataclass
 class DatasetReader:
-    """An `ExampleReader` of several datasets, whose items are numbered consecutively.
+    """Reads single examples from a list of PyTorch or Hugging Face datasets, with consecutive row numbers.
 
     Attributes
     ----------
-    source : how error messages begin: the scenario key and the user's reference.
+    source : the prefix of error messages: the scenario key and the user's reference.
     starts : the number of the first row of each dataset, followed by the total.
-    targets : the targets of each dataset, which its items must agree with.
+    targets : the targets of each dataset, which must equal the targets that its items return.
     code : the source files of the plugin that built the datasets, which may also define their transforms.
     """
 
@@ -73,14 +73,14 @@ class DatasetReader:
     code: Mapping[str, Source] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
-        # A host needs the source files of the user's classes before it can unpickle the datasets.
+        # A worker process needs the source files of the user's classes before it can unpickle the datasets.
         code = Sources(self.code)
         for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _walk_datasets(dataset)):
             code.update(resolve_object(kind).collect_sources() if kind is not HubRows else {})
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add(self, dataset: Any, targets: Array) -> dict[str, Array]:
-        """Add a dataset, and return its row numbers as `x` and its targets as `y`."""
+        """Append a dataset to the reader, and return a dict with its row numbers as `x` and its targets as `y`."""
         self.datasets.append(dataset)
         self.targets.append(targets)
         self.starts.append(self.starts[-1] + len(targets))
@@ -89,7 +89,7 @@ class DatasetReader:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Reserve the global generators if user code runs, and restore them afterwards."""
+        """Save the global random generators while a batch is read with user code, and restore them afterward."""
         if not self.uses_global_generators:
             yield
             return
@@ -97,34 +97,34 @@ class DatasetReader:
             yield
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
-        """Return the features of a row. The dataset's own transforms apply in both training and evaluation."""
-        number, place = self._locate(row)
+        """Return the features of one example. The dataset's transforms apply in both training and evaluation."""
+        number, index = self._locate(row)
         dataset = self.datasets[number]
         if self.uses_global_generators:
             seed_generators(key)
         try:
             if isinstance(dataset, HubRows):
-                return dataset[place]
-            x, y = split_item(dataset[place], place)
+                return dataset[index]
+            x, y = split_item(dataset[index], index)
         except (FedsimError, MemoryError):
             raise
         except InvalidPluginError as error:
             raise ExampleError(f"{self.source}: {error}") from error
         except Exception as error:
             raise ExampleError(f"{self.describe(row)} cannot be read: {format_error(error)}") from error
-        expected = self.targets[number][place]
-        if not _same_target(y, np.asarray(expected)):
+        expected = self.targets[number][index]
+        if not _are_targets_equal(y, np.asarray(expected)):
             raise ExampleError(
-                f"{self.describe(row)} has the target {y!s:.60}, but {expected!s:.60} was found for it before "
-                "training; `targets` must hold what the items return, and targets must not be random"
+                f"{self.describe(row)} has the target {y!s:.60}, but {expected!s:.60} was read for it before "
+                "training; make the dataset's `targets` match its items, and do not randomize the targets"
             )
         return x
 
     def describe(self, row: int) -> str:
-        """Return the start of an error message about a row."""
-        number, place = self._locate(row)
+        """Return the dataset's name and the item's index, as a prefix for error messages."""
+        number, index = self._locate(row)
         which = f" of dataset {number + 1} of {len(self.datasets)}" if len(self.datasets) > 1 else ""
-        return f"{self.source}: item {place}{which}"
+        return f"{self.source}: item {index}{which}"
 
     def _locate(self, row: int) -> tuple[int, int]:
         number = bisect_right(self.starts, row) - 1
@@ -132,41 +132,47 @@ class DatasetReader:
 
 
 def index_datasets(
-    found: Any, columns: ColumnNames, owner: str | None, source: str
+    datasets: Any, columns: ColumnNames, client_column: str | None, source: str
 ) -> tuple[GivenArrays, DatasetReader]:
-    """Return the targets and row numbers of a user's datasets, and the reader of those rows.
+    """Prepare a user's datasets for lazy loading: return their targets and row numbers, and a reader of the rows.
 
     Parameters
     ----------
-    found : a dataset, (train, test), {train: ..., test: ...}, or a list of these with one entry per client.
-    owner : the column or attribute that holds the client IDs, if the partition is natural.
-    source : how error messages begin.
+    datasets : a dataset, (train, test), {train: ..., test: ...}, or a list of these with one entry per client.
+    client_column : the column or attribute that holds the client IDs, if the partition is natural.
+    source : the prefix of error messages.
 
     Raises
     ------
-    InvalidPluginError : `found` holds something else, or a dataset lacks the targets or columns.
+    InvalidPluginError : `datasets` holds something else, or a dataset lacks the targets or columns.
     """
     reader = DatasetReader(source)
 
-    def replaced(value: Any) -> Any:
+    def replace_with_row_numbers(value: Any) -> Any:
         if isinstance(value, Mapping) and "train" in value:
-            return {name: replaced(value[name]) for name in ("train", "test") if value.get(name) is not None}
+            return {
+                name: replace_with_row_numbers(value[name]) for name in ("train", "test") if value.get(name) is not None
+            }
         if isinstance(value, list | tuple):
-            parts = [replaced(part) for part in value]
+            parts = [replace_with_row_numbers(part) for part in value]
             return parts if isinstance(value, list) else tuple(parts)
         if not is_items(value):
             text = f"`lazy` needs a map-style Dataset or a Hugging Face dataset, got {type(value).__name__}"
             raise InvalidPluginError(f"{text}; remove `lazy`")
         if not len(value):
             raise InvalidPluginError(f"the Dataset {type(value).__name__} is empty")
-        return _add_hub(reader, value, columns, owner) if is_hub(value) else _add_items(reader, value, columns, owner)
+        return (
+            _add_hub(reader, value, columns, client_column)
+            if is_hub(value)
+            else _add_items(reader, value, columns, client_column)
+        )
 
-    arrays = convert_dataset(replaced(found), ColumnNames(), owner or CLIENT)
+    arrays = convert_dataset(replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT)
     return replace(arrays, natural=arrays.natural or columns.client is not None), reader
 
 
-def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, owner: str | None) -> dict[str, Array]:
-    client = columns.client or owner
+def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, client_column: str | None) -> dict[str, Array]:
+    client = columns.client or client_column
     if reader.datasets and client not in table.column_names:  # A test split needs no client IDs.
         client = None
     # A transform may create the feature columns, so they are looked up in a row.
@@ -180,33 +186,35 @@ def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, owner: str
     if reader.datasets and isinstance(first := reader.datasets[0], HubRows):
         if set(rows.names) != set(first.names):
             raise InvalidPluginError(
-                f"the parts have different columns, {first.names} and {rows.names}; list the columns to use in "
+                f"the datasets have different columns, {first.names} and {rows.names}; list the columns to use in "
                 "`features`"
             )
         rows.names = first.names
     wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))
     read = table.with_format("numpy").select_columns(wanted)[:]
     arrays = reader.add(rows, np.asarray(read[columns.label]))
-    return arrays if client is None else arrays | {owner or CLIENT: np.asarray(read[client])}
+    return arrays if client is None else arrays | {client_column or CLIENT: np.asarray(read[client])}
 
 
-def _add_items(reader: DatasetReader, dataset: Any, columns: ColumnNames, owner: str | None) -> dict[str, Array]:
+def _add_items(
+    reader: DatasetReader, dataset: Any, columns: ColumnNames, client_column: str | None
+) -> dict[str, Array]:
     if columns != ColumnNames():
-        raise InvalidPluginError("`label`, `features` and `client` name columns, and a Dataset has none; remove them")
+        raise InvalidPluginError("`label`, `features` and `client` apply only to data with columns; remove them")
     targets = _find_per_item_attribute(dataset, "targets")
     if targets is None:
-        if len(dataset) > _QUICK_SCAN:
+        if len(dataset) > _MAX_SILENT_SCAN:
             text = "%s: %s has no attribute `targets`, so fedsim reads all %d items once to find them"
             log.warning(text, reader.source, type(dataset).__name__, len(dataset))
-        targets = np.stack([split_item(dataset[place], place)[1].copy() for place in range(len(dataset))])
+        targets = np.stack([split_item(dataset[index], index)[1].copy() for index in range(len(dataset))])
     arrays = reader.add(dataset, targets)
-    if owner is not None and (clients := _find_per_item_attribute(dataset, owner)) is not None:
-        arrays[owner] = clients
+    if client_column is not None and (clients := _find_per_item_attribute(dataset, client_column)) is not None:
+        arrays[client_column] = clients
     return arrays
 
 
 def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
-    """Return an attribute with one value per item, also through `Subset` and `ConcatDataset`; None if there is none."""
+    """Return a dataset's per-item attribute, such as `targets`, or None. Looks inside `Subset` and `ConcatDataset`."""
     if (values := getattr(dataset, name, None)) is not None:
         array = as_array(values)
         if array.shape[:1] != (len(dataset),):
@@ -227,15 +235,15 @@ def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
 def _walk_datasets(dataset: Any) -> Iterator[Any]:
     """Yield a dataset and the datasets that it wraps."""
     yield dataset
-    held = getattr(dataset, "__dict__", {})
-    for inner in (held.get("dataset"), *(many if isinstance(many := held.get("datasets"), list) else ())):
+    attributes = getattr(dataset, "__dict__", {})
+    for inner in (attributes.get("dataset"), *(many if isinstance(many := attributes.get("datasets"), list) else ())):
         if is_items(inner):
             yield from _walk_datasets(inner)
 
 
-def _same_target(found: Array, expected: Array) -> bool:
-    if found.size != expected.size:
+def _are_targets_equal(actual: Array, expected: Array) -> bool:
+    if actual.size != expected.size:
         return False
-    if "f" in (found.dtype.kind, expected.dtype.kind):  # Numbers are trained on as float32.
-        found, expected = found.astype(np.float32), expected.astype(np.float32)
-    return bool(found.ravel().tolist() == expected.ravel().tolist())
+    if "f" in (actual.dtype.kind, expected.dtype.kind):  # Numbers are trained on as float32.
+        actual, expected = actual.astype(np.float32), expected.astype(np.float32)
+    return bool(actual.ravel().tolist() == expected.ravel().tolist())

@@ -1,4 +1,4 @@
-"""The dataset `npz`: a user's own arrays."""
+"""The dataset `npz`: a user's own NumPy arrays in an .npz file."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ from fedsim.data.reading.targets import describe_invalid_target, drop_masked_lab
 
 @dataclass(frozen=True, kw_only=True)
 class Npz(DatasetConfig):
-    """Your own arrays in one .npz file: x and y, optionally x_test and y_test, and client for the natural partition.
+    """Your own NumPy arrays in an .npz file: `x` and `y`, and optionally `x_test`, `y_test` and the client ids.
 
+    The natural partition reads the client ids from the array `client`.
     x has the shape (n, ...) and holds vectors or images. Images have their channels first, unless `layout` says
     otherwise; (n, height, width) becomes (n, 1, height, width). Whole numbers in y are classes, and are renumbered from
     0 in sorted order. Nothing in the file is unpickled.
@@ -46,25 +47,27 @@ class Npz(DatasetConfig):
 
     dataset: Literal["npz"] = "npz"
     path: InputPath
-    """The file, relative to the scenario file."""
+    """The .npz file, relative to the scenario file."""
     clients: Annotated[int, Ge(1)] | None = None
     """The number of clients. The natural partition does not need it."""
     partition: AnyPartition = IID
     """How the examples are partitioned among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share held out if the file has no x_test; stratified by label, or by client for the natural partition."""
+    """The fraction of the examples that is held out as the test set if the file has no `x_test`. The split is
+    stratified by label, or by client for the natural partition."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Divide the features by this number, e.g. 255 for images. uint8 features need it; 1 leaves them unchanged."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """Standardize each channel: `channel` uses the training examples' statistics; or give {mean: [...], std: [...]}."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of each client's examples that it holds out for `evaluate.clients`."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
     layout: Layout | None = field(default=None, metadata=LATER)
     """The axis order of the images in the file. With channels_last, the channels are moved to the front."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
+        """Yield a (scenario key, error message) pair for each conflict between the options."""
         if self.clients is None and not isinstance(self.partition, Natural):
             yield (
                 "clients",
@@ -73,12 +76,12 @@ class Npz(DatasetConfig):
             )
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the file is missing or damaged, and for each invalid array."""
-        wrong = list(self._check_headers(folder))
-        yield from wrong or _find_nonfinite_arrays(place_of(self.path, folder))
+        """Yield a (scenario key, error message) pair if the file is missing or damaged, and for each invalid array."""
+        problems = list(self._check_headers(folder))
+        yield from problems or _find_nonfinite_arrays(place_of(self.path, folder))
 
     def _check_headers(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield the problems that the headers of the arrays show."""
+        """Yield (scenario key, error message) pairs for wrong names, shapes and dtypes, without loading the arrays."""
         path = place_of(self.path, folder)
         if not path.is_file():
             kind = "is a folder" if path.is_dir() else "does not exist"
@@ -90,41 +93,44 @@ class Npz(DatasetConfig):
 
     def _check_arrays(self, path: Path) -> Iterator[tuple[str, str]]:
         try:
-            found = read_array_headers(path)
+            headers = read_array_headers(path)
         except UNREADABLE as error:
             yield "path", f"{path} cannot be read: {error}"
             return
-        yield from check_arrays(found, str(path), self._column, found)
+        yield from check_arrays(headers, str(path), self._client_column, headers)
         if self.layout is not None:
             for name in ("x", "x_test"):
-                for text in check_image_layout(found[name], name) if name in found else ():
+                for text in check_image_layout(headers[name], name) if name in headers else ():
                     yield "layout", text
-        yield from scale_problems(found, str(path)) if self.divide_by is None else ()
+        yield from scale_problems(headers, str(path)) if self.divide_by is None else ()
 
     def image_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for arrays that look like images with channels last."""
+        """Yield a (scenario key, error message) pair if the images seem to have their channels last."""
         path = place_of(self.path, folder)
         if not path.is_file() or not is_zipfile(path) or self.layout is not None:
             return
         try:
-            found = read_array_headers(path)
+            headers = read_array_headers(path)
         except UNREADABLE:  # `problems_in` reports it.
             return
         for name in ("x", "x_test"):
-            wanted = channels_last(found[name].shape[1:]) if name in found else None
+            wanted = channels_last(headers[name].shape[1:]) if name in headers else None
             if wanted is not None:
                 shape = f"(n, {', '.join(map(str, wanted))})"
                 advice = f"set `layout: channels_last` to convert it to {shape}"
-                yield "path", f"{path}: {name} of shape {found[name].shape} looks like channels last; {advice}"
+                yield "path", f"{path}: {name} of shape {headers[name].shape} looks like channels last; {advice}"
 
     def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for unscaled pixels in a type other than uint8. With `tokens`, int64 is not checked."""
+        """Yield a (scenario key, error message) pair if the features look like unscaled pixels from 0 to 255.
+
+        uint8 features are checked elsewhere. If `tokens` is true, int64 features are token ids and are not checked.
+        """
         if self.divide_by is not None or self.normalise is not None or any(self._check_headers(folder)):
             return
         path = place_of(self.path, folder)
-        for name, held in read_array_headers(path).items():
-            if name in ("x", "x_test") and not (tokens and held.dtype == np.int64) and looks_like_pixels(path, name):
-                text = f"{path}: {name} holds whole numbers from 0 to 255 ({held.dtype}), as images do: write"
+        for name, header in read_array_headers(path).items():
+            if name in ("x", "x_test") and not (tokens and header.dtype == np.int64) and looks_like_pixels(path, name):
+                text = f"{path}: {name} holds whole numbers from 0 to 255 ({header.dtype}), as images do: write"
                 yield (
                     "divide_by",
                     f"{text} `divide_by: 255` to train on [0, 1], or `divide_by: 1` to keep the values unchanged",
@@ -132,16 +138,16 @@ class Npz(DatasetConfig):
                 return
 
     @property
-    def _column(self) -> str | None:
+    def _client_column(self) -> str | None:
         return self.partition.column if isinstance(self.partition, Natural) else None
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the file and partition its examples."""
+        """Read the .npz file and partition its examples among the clients."""
         for key, message in self._check_headers(folder):
             raise ScenarioError(f"data.{key}: {message}")
         path = place_of(self.path, folder)
-        column = [] if self._column is None else [self._column]
-        arrays, names = _read(path, ["x", "y", "x_test", "y_test", *column])
+        column = [] if self._client_column is None else [self._client_column]
+        arrays, names = _read_arrays(path, ["x", "y", "x_test", "y_test", *column])
         partitioned = partition_arrays(
             drop_masked_labels(channels_first(arrays, self.layout)),
             str(path),
@@ -157,20 +163,20 @@ class Npz(DatasetConfig):
 
 
 def _find_nonfinite_arrays(path: Path) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for each array with a value that is not a finite float32."""
+    """Yield a (scenario key, error message) pair for each array with a value that is not a finite float32."""
     for name in read_array_headers(path):
-        found = find_first_nonfinite(path, name) if name in ("x", "y", "x_test", "y_test") else None
-        if found is not None:
+        nonfinite = find_first_nonfinite(path, name) if name in ("x", "y", "x_test", "y_test") else None
+        if nonfinite is not None:
             text = (
-                describe_invalid_target(name, *found)
+                describe_invalid_target(name, *nonfinite)
                 if name.startswith("y")
-                else describe_nonfinite_value(name, found[0])
+                else describe_nonfinite_value(name, nonfinite[0])
             )
             yield "path", f"{path}: {text}"
 
 
-def _read(path: Path, wanted: list[str]) -> tuple[dict[str, Array], list[str]]:
-    """Return the `wanted` arrays that the file has, and the names of all its arrays."""
+def _read_arrays(path: Path, wanted: list[str]) -> tuple[dict[str, Array], list[str]]:
+    """Load the `wanted` arrays that an .npz file has. Return them with the names of all arrays in the file."""
     try:
         with np.load(path, allow_pickle=False) as file:
             return {name: file[name] for name in wanted if name in file.files}, list(file.files)

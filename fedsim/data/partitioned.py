@@ -1,4 +1,4 @@
-"""Client data in memory: one pool of examples, and an index of the examples that each client owns."""
+"""Client data in memory: one array of all examples, and an index of the examples that belong to each client."""
 
 from __future__ import annotations
 
@@ -19,22 +19,31 @@ Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int6
 
 @dataclass(frozen=True)
 class Partitioned:
-    """A `ClientData` that consists of one pool of examples and an index into it.
+    """A dataset in memory that is partitioned among clients. It implements `fedsim.core.ClientData`.
+
+    All examples are stored in one array, and an index says which of them belong to each client.
 
     Attributes
     ----------
-    x : (n, *shape) the features: float32, int64 for tokens, or uint8 for images, which are converted when read.
-    y : (n, ...) the targets: labels or tokens 0..C-1 as int64, or regression targets as float32.
+    x : the features (examples, ...): float32, int64 for tokens, or uint8 for images, which are converted when read.
+    y : the targets (examples, ...): labels or tokens from 0 as int64, or regression targets as float32.
     order : the indices of the training examples, sorted by client.
-    offsets : (N + 1,) client i owns order[offsets[i] : offsets[i + 1]].
-    num_classes : C, or 0 for regression.
+    offsets : (clients + 1,) client i has the examples `order[offsets[i] : offsets[i + 1]]`.
+    num_classes : the number of classes, or 0 for regression.
     test : the global test set.
-    divisor : the features are divided by this number when read.
-    mean, std : (c, 1, ...) float32 or None. After the division, each channel is standardized with these.
-    values : (C,) the original value of each label, if the labels were text or were renumbered.
-    own : the `order` and `offsets` of the clients' own test examples, or None if they have none.
-    input_fields : the arrays that a row of x consists of, if the inputs are a dict.
-    has_masked_targets : whether some token targets are -100.
+    divisor : the features are divided by this number when they are read.
+    mean, std : (channels, 1, ...) float32 or None. After the division, each channel is standardized with these.
+    values : the original value of each label, if the labels were text or were renumbered.
+    own : the `order` and `offsets` of the clients' local test sets, or None if they have none.
+    input_fields : the named arrays that a row of `x` consists of, if the inputs are a dict.
+    has_masked_targets : whether some token targets are -100, which the loss and the metrics ignore.
+
+    Examples
+    --------
+    >>> x, y = np.zeros((3, 4), np.float32), np.array([0, 1, 1])
+    >>> data = Partitioned(x, y, order=np.array([2, 0, 1]), offsets=np.array([0, 1, 3]), num_classes=2, test=None)
+    >>> data.num_examples.tolist(), data.label_counts().tolist()
+    ([1, 2], [[0, 1], [1, 1]])
     """
 
     x: Features
@@ -53,17 +62,17 @@ class Partitioned:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients, N."""
+        """The number of clients."""
         return len(self.offsets) - 1
 
     @property
     def num_examples(self) -> Ints:
-        """The number of training examples of each client, (N,)."""
+        """The number of training examples of each client, as an array with one entry per client."""
         return np.diff(self.offsets)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """Shape of one example's features, channels first for images."""
+        """The shape of one example's features, with channels first for images."""
         return self.x.shape[1:]
 
     @property
@@ -73,44 +82,44 @@ class Partitioned:
 
     @property
     def target_shape(self) -> tuple[int, ...]:
-        """Shape of one example's target: () for a label or a number."""
+        """The shape of one example's target. It is () for a single label or number."""
         return self.y.shape[1:]
 
     @property
     def nbytes(self) -> int:
         """The total size of all arrays in bytes."""
-        held: list[npt.NDArray[Any]] = [self.x, self.y, self.order, self.offsets]
-        held += [self.test.x, self.test.y] if self.test else []
-        held += self.own or ()
-        return sum(array.nbytes for array in held)
+        arrays: list[npt.NDArray[Any]] = [self.x, self.y, self.order, self.offsets]
+        arrays += [self.test.x, self.test.y] if self.test else []
+        arrays += self.own or ()
+        return sum(array.nbytes for array in arrays)
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Return the examples at `positions` (C, B) of `clients` (C,) as new arrays x (C, B, ...) and y (C, B, ...).
+        """Return copies of the examples at `positions` (clients, batch) within the given clients' training data.
 
         A position beyond a client's last example gives that last example.
         """
         return self.take(self.index_of(clients, positions))
 
     def index_of(self, clients: Ints, positions: Ints) -> Ints:
-        """Return the rows of the pool (C, B) that hold the `positions` (C, B) of some clients (C,)."""
+        """Convert `positions` (clients, batch) within the clients' training data to indices into `x` and `y`."""
         starts, ends = self.offsets[clients], self.offsets[clients + 1]
         index: Ints = self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
         return index
 
     def take(self, index: Ints) -> Examples:
-        """Return some rows of the pool in new arrays, scaled and normalized."""
+        """Return copies of the examples at the given indices into `x` and `y`, scaled and normalized."""
         x = _cast_inputs(self.x[index], self.divisor)
         return Examples(standardize(x, self.mean, self.std), self.y[index])
 
     @property
     def own_test(self) -> Partitioned | None:
-        """The clients' own test examples as a dataset with the same clients, or None if they have none."""
+        """The clients' local test sets, as a dataset with the same clients. It is None if they have none."""
         return None if self.own is None else replace(self, order=self.own[0], offsets=self.own[1], own=None)
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """Return the number of examples of each label at each client (or at each of `clients`), (N, C).
+        """Return the number of examples per client and label, for all clients or only for `clients`.
 
-        The shape is (N, 0) if the targets are not single labels.
+        The shape is (clients, classes), or (clients, 0) if the targets are not single labels.
         """
         if self.target_shape or not self.num_classes:
             return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
@@ -132,9 +141,10 @@ def build_partitioned(
     test: tuple[Features, Answers] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
-    """Build a `Partitioned` from a pool of examples and the owners of its `train` rows (default: all rows).
+    """Build read-only client data from examples and their assignment to clients.
 
-    If `test` is None, the rows that are not in `train` form the test set. The result's arrays are read-only.
+    `owners` holds the client of each row in `train` (default: all rows). If `test` is None, the other rows form the
+    test set.
     """
     order, offsets = group_by_owner(owners, clients)
     if train is not None:
@@ -142,10 +152,10 @@ def build_partitioned(
     if test is None:
         test = _select_other_rows(x, y, order)
     # Use views, so that the caller's arrays stay writable.
-    held: list[Any] = [array.view() for array in (x, y, order, offsets, _cast_inputs(test[0], divisor), test[1])]
-    for array in held:
+    views: list[Any] = [array.view() for array in (x, y, order, offsets, _cast_inputs(test[0], divisor), test[1])]
+    for array in views:
         array.setflags(write=False)
-    x, y, order, offsets, *examples = held
+    x, y, order, offsets, *examples = views
     return Partitioned(x, y, order, offsets, classes, Examples(*examples), divisor)
 
 
@@ -161,17 +171,21 @@ def partition_pool(
     test: tuple[Features, Answers] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
-    """Divide the `train` rows (default: all) among the clients with a partition; see `build_partitioned`."""
+    """Divide the training examples among the clients with a partition, such as IID or Dirichlet.
+
+    `train` holds the indices of the training examples (default: all). If `test` is None, the other examples form the
+    test set.
+    """
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
     owners = partition.owners(labels, clients, seed)
-    seen = partition.relabelled(labels, owners, clients, seed)
+    changed_labels = partition.relabelled(labels, owners, clients, seed)
     # Select the test set here, because training examples without a client must not become test examples.
     if test is None:
         test = _select_other_rows(x, y, rows)
-    if seen is not labels:
+    if changed_labels is not labels:
         y = y.copy()
-        y[rows] = seen
+        y[rows] = changed_labels
     used = owners != NOBODY
     if not used.all():
         train, owners = rows[used], owners[used]
@@ -193,17 +207,17 @@ def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
     # Hold out an example wherever index * fraction passes an integer, which spreads them evenly over the sorted labels.
     # The 1e-9 is needed because 0.29 * 100 is 28.999999999999996.
     steps = np.floor(np.arange(len(labels) + 1) * fraction + 1e-9)
-    kept = np.diff(steps) == 0
-    if kept.all():
+    is_train = np.diff(steps) == 0
+    if is_train.all():
         raise ScenarioError(
             f"data.test_fraction: {fraction} of {len(labels)} examples rounds down to an empty test set; give a "
             "larger fraction"
         )
-    return np.sort(order[kept])
+    return np.sort(order[is_train])
 
 
 def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
-    """Hold out floor(n_i * fraction) of each client's examples as its own test set. None leaves the data unchanged.
+    """Hold out a `fraction` of each client's examples, rounded down, as its local test set. None holds out nothing.
 
     Raises
     ------
@@ -212,45 +226,46 @@ def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) ->
     if fraction is None:
         return data
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
-    kept = np.zeros(len(owners), bool)
-    kept[hold_out_within(owners, fraction, seed, "test_per_client")] = True
-    return split_own_test(data, kept)
+    is_train = np.zeros(len(owners), bool)
+    is_train[hold_out_within(owners, fraction, seed, "test_per_client")] = True
+    return split_own_test(data, is_train)
 
 
 def split_own_test(
-    data: Partitioned, kept: npt.NDArray[np.bool_], held_out: npt.NDArray[np.bool_] | None = None
+    data: Partitioned, is_train: npt.NDArray[np.bool_], held_out: npt.NDArray[np.bool_] | None = None
 ) -> Partitioned:
-    """Split each client's examples into training (`kept`) and own test examples (`held_out`, default: the rest).
+    """Split each client's examples into a training set and a local test set, given as boolean masks.
 
-    Both masks follow the order of `data.order`.
+    `is_train` marks the training examples, and `held_out` the test examples (default: all others). Both masks follow
+    the order of `data.order`.
     """
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
 
-    def part(chosen: npt.NDArray[np.bool_]) -> tuple[Ints, Ints]:
+    def build_index(chosen: npt.NDArray[np.bool_]) -> tuple[Ints, Ints]:
         counts = np.bincount(owners[chosen], minlength=data.num_clients)
-        found = data.order[chosen], np.concatenate([[0], np.cumsum(counts)])
-        for array in found:
+        arrays = data.order[chosen], np.concatenate([[0], np.cumsum(counts)])
+        for array in arrays:
             array.setflags(write=False)
-        return found
+        return arrays
 
-    order, offsets = part(kept)
-    return replace(data, order=order, offsets=offsets, own=part(~kept if held_out is None else held_out))
+    order, offsets = build_index(is_train)
+    return replace(data, order=order, offsets=offsets, own=build_index(~is_train if held_out is None else held_out))
 
 
 def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
-    """Hold out floor(n_i * fraction) of each client's examples. Return the training indices in ascending order."""
+    """Hold out a `fraction` of each client's examples, rounded down. Return the sorted indices of the others."""
     # `test_fraction` keeps its original random stream, so that stored runs keep their split.
     purpose = "data.hold_out" if key == "test_fraction" else f"data.{key}"
     order = shuffle_within_groups(owners, seed, purpose)
     counts = np.bincount(owners)
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
-    kept = rank >= np.repeat(np.floor(counts * fraction + 1e-9), counts)
-    if kept.all():
+    is_train = rank >= np.repeat(np.floor(counts * fraction + 1e-9), counts)
+    if is_train.all():
         raise ScenarioError(
             f"data.{key}: {fraction} of each client's examples (at most {counts.max()}) rounds down to an empty test "
             f"set; give a larger fraction{', or x_test and y_test' if key == 'test_fraction' else ''}"
         )
-    return np.sort(order[kept])
+    return np.sort(order[is_train])
 
 
 def standardize(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArray[np.float32] | None) -> Inputs:

@@ -1,6 +1,7 @@
-"""Custom datasets: a function, class or object that provides examples in a form that `reading.conversion` accepts.
+"""Custom datasets: a user's function, class or object that provides the examples.
 
-The user's code receives its own options by name, and any of fedsim's arguments (`GIVEN`) that it declares.
+`fedsim.data.reading.conversion` lists the accepted forms of examples. The user's code receives its own options by name,
+and any of the arguments `seed`, `folder`, `clients` and `test_fraction` that it declares.
 """
 
 from __future__ import annotations
@@ -48,31 +49,34 @@ from fedsim.plugins.reference import PluginRef
 GIVEN = ("seed", "folder", "clients", "test_fraction")
 """The arguments that fedsim can pass to a custom dataset."""
 OWN = ("num_examples", "input_shape", "num_classes", "test", "rows", "label_counts")
-"""The attributes that custom `ClientData` must have."""
+"""The attributes that a custom implementation of `ClientData` must have."""
 COLUMNS = ("label", "features", "client")
-"""The keys that name columns of a table."""
+"""The keys under `data` that name columns of a table."""
 OVERRIDABLE = (*COLUMNS, "layout", "lazy")
-"""If the user's code has a parameter of one of these names, it receives the key and fedsim ignores it."""
+"""The keys under `data` that fedsim passes on to a custom dataset, and ignores itself, if the dataset has a parameter
+of the same name."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CustomData(DatasetConfig, ABC):
-    """A custom dataset. Its examples are partitioned among the clients like those of a file."""
+    """The config of a custom dataset, whose examples come from user code and are partitioned by fedsim."""
 
     dataset: str
-    """The plugin reference, such as `./data.py:load`."""
+    """The reference to the user's dataset function or class, such as `./data.py:load`."""
     clients: Annotated[int, Ge(1)] | None = None
     """The number of clients. It is optional if the data have client IDs or are `ClientData`."""
     partition: AnyPartition = IID
     """How the examples are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share held out if there is no test set: stratified by label, or by client for the natural partition."""
+    """The fraction of the examples that is held out if the data have no test set. The split is stratified by label, or
+    by client for the natural partition."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Features are divided by this number, such as 255 for images."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     layout: Layout | None = field(default=None, metadata=LATER)
     """The position of the channel axis in images. With channels_last, fedsim moves it to the front."""
     label: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
@@ -86,68 +90,71 @@ class CustomData(DatasetConfig, ABC):
 
     @abstractmethod
     def call_user_code(self, seed: int, folder: str) -> Any:
-        """Call the user's code and return its result."""
+        """Call the user's dataset function or class, and return the examples as it gives them."""
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
         """Get the examples from the user's code and partition them."""
         assert isinstance(self, PluginConfig), "the extension point creates all subclasses"
-        with running_user_code(
-            str(self.plugin_ref.text), seed
-        ):  # A Dataset also runs user code while its items are read.
+        # A Dataset also runs user code while its items are read.
+        with running_user_code(str(self.plugin_ref.text), seed):
             data = to_client_data(self, self.plugin_ref, self.call_user_code(seed, folder), seed)
-            idle = np.flatnonzero(np.asarray(data.num_examples) == 0)
-        if len(idle) and not is_accepted():
-            text = f"client {idle[0]} has no examples to train on; leave it out"
+            empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
+        if len(empty_clients) and not is_accepted():
+            text = f"client {empty_clients[0]} has no examples to train on; leave it out"
             raise ScenarioError(f"data.dataset: {_describe_source(self.plugin_ref)}: {text}")
         return data
 
 
-def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: int) -> ClientData:
-    """Convert the result of the user's code to client data.
+def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, seed: int) -> ClientData:
+    """Convert the examples that a custom dataset returned to `ClientData`, partitioning them if necessary.
 
     Raises
     ------
     ScenarioError : the result holds no examples, its arrays are inconsistent, or the section's keys do not fit it.
     """
     source = _describe_source(plugin_ref)
-    if hasattr(found, "rows") and hasattr(found, "num_clients"):
-        lacking = [name for name in OWN if not hasattr(found, name)]
+    if hasattr(returned, "rows") and hasattr(returned, "num_clients"):
+        lacking = [name for name in OWN if not hasattr(returned, name)]
         if lacking:
             text = f"returns client data that lack {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
-        return _make_rows_reproducible(_check_custom_client_data(config, plugin_ref, found), plugin_ref, seed)
+        return _make_rows_reproducible(_check_custom_client_data(config, plugin_ref, returned), plugin_ref, seed)
     columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMNS})
-    owner = config.partition.column if isinstance(config.partition, Natural) else None
+    client_column = config.partition.column if isinstance(config.partition, Natural) else None
     try:
         if _get_setting(config, "lazy"):
-            rows, reader = index_datasets(found, columns, owner, f"data.dataset: {source}")
+            rows, reader = index_datasets(returned, columns, client_column, f"data.dataset: {source}")
             return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.collect_sources()), seed)
-        found, input_fields = pack_dict_inputs(found, columns)
+        returned, input_fields = pack_dict_inputs(returned, columns)
         if input_fields is not None:
-            return replace(_partition_dict_inputs(config, source, found, owner, seed), input_fields=input_fields)
-        examples = convert_dataset(found, columns, owner or CLIENT)
+            return replace(
+                _partition_dict_inputs(config, source, returned, client_column, seed), input_fields=input_fields
+            )
+        examples = convert_dataset(returned, columns, client_column or CLIENT)
         examples = replace(examples, arrays=channels_first(examples.arrays, _get_setting(config, "layout")))
         return normalize_data(_partition_examples(config, source, examples, seed), config.normalise)
     except InvalidPluginError as error:
-        place = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
-        raise ScenarioError(f"data.dataset: {plugin_ref.text}: {place}{error}") from error
+        location = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
+        raise ScenarioError(f"data.dataset: {plugin_ref.text}: {location}{error}") from error
     except ScenarioError as error:
         if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
 
 
-def _partition_dict_inputs(config: CustomData, source: str, packed: Any, owner: str | None, seed: int) -> Partitioned:
+def _partition_dict_inputs(
+    config: CustomData, source: str, packed: Any, client_column: str | None, seed: int
+) -> Partitioned:
     for key in ("divide_by", "normalise", "layout"):
         if _get_setting(config, key) is not None:
             raise ScenarioError(f"data.{key}: cannot be applied to inputs that are a dict; prepare them in {source}")
-    return _partition_examples(config, source, convert_dataset(packed, ColumnNames(), owner or CLIENT), seed)
+    return _partition_examples(config, source, convert_dataset(packed, ColumnNames(), client_column or CLIENT), seed)
 
 
 def _partition_lazy_data(
     config: CustomData, source: str, rows: GivenArrays, reader: ExampleReader, seed: int
 ) -> ClientData:
-    """Partition row numbers, which must not be scaled, and attach the reader of the features."""
+    """Partition a dataset by its row numbers, and attach the reader that loads the features on demand."""
     partitioned = _partition_examples(replace(config, divide_by=None, normalise=None), source, rows, seed)
     last = _get_setting(config, "layout") == "channels_last"
     return with_reader(
@@ -156,7 +163,7 @@ def _partition_lazy_data(
 
 
 def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
-    """Return client data whose random draws in `rows()` are reproducible. The built-in classes already are."""
+    """Wrap custom client data so that random augmentation in its `rows()` is seeded. Built-in data is unchanged."""
     if isinstance(data, Partitioned | QuadraticData):
         return data
     seeded = SeededRows(data, seed)
@@ -166,64 +173,68 @@ def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) 
 
 
 def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
-    """Remove and return the mask `test` of the clients' own test rows, or None if there is none.
+    """Remove and return the array `test`, a mask of the rows in the clients' local test sets. Return None if absent.
 
     If `arrays` has no global test set, the marked rows are added as that set.
     """
-    marks = arrays.pop("test", None)
-    if marks is None:
+    test_mask = arrays.pop("test", None)
+    if test_mask is None:
         return None
     x, y = arrays.get("x"), arrays.get("y")
     rows = (0 if y is None or not y.ndim else len(y),)
-    if marks.dtype != bool or marks.shape != rows:
-        text = f"`test` must be a boolean mask of the clients' own test rows, with shape {rows}"
-        raise ScenarioError(f"data.dataset: {source}: {text}; got {marks.dtype} of shape {marks.shape}")
-    if marks.all() or not marks.any():
-        raise ScenarioError(f"data.dataset: {source}: test marks {'all' if marks.any() else 'none'} of the rows")
+    if test_mask.dtype != bool or test_mask.shape != rows:
+        text = f"`test` must be a boolean mask of the clients' local test rows, with shape {rows}"
+        raise ScenarioError(f"data.dataset: {source}: {text}; got {test_mask.dtype} of shape {test_mask.shape}")
+    if test_mask.all() or not test_mask.any():
+        text = f"the mask `test` marks {'all' if test_mask.any() else 'none'} of the rows; mark only some as test rows"
+        raise ScenarioError(f"data.dataset: {source}: {text}")
     if config.test_per_client is not None:
         raise ScenarioError(f"data.test_per_client: {source} already marks the clients' test rows; leave it out")
-    if x is not None and len(x) == len(marks) and "x_test" not in arrays and "y_test" not in arrays:
-        arrays |= {"x_test": x[marks], "y_test": arrays["y"][marks]}
-    return marks
+    if x is not None and len(x) == len(test_mask) and "x_test" not in arrays and "y_test" not in arrays:
+        arrays |= {"x_test": x[test_mask], "y_test": arrays["y"][test_mask]}
+    return test_mask
 
 
-def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, found: ClientData) -> ClientData:
-    if config.clients not in (None, found.num_clients):
-        text = f"returns data for {found.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
+def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returned: ClientData) -> ClientData:
+    if config.clients not in (None, returned.num_clients):
+        text = f"returns data for {returned.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
-    for one in fields(CustomData):
-        used = one.name in ("dataset", "normalise", *GIVEN, *_get_option_names(config))
-        if not used and not is_accepted() and getattr(config, one.name) != one.default:
+    for option in fields(CustomData):
+        used = option.name in ("dataset", "normalise", *GIVEN, *_get_option_names(config))
+        if not used and not is_accepted() and getattr(config, option.name) != option.default:
             text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
-            raise ScenarioError(f"data.{one.name}: {text}")
+            raise ScenarioError(f"data.{option.name}: {text}")
     if config.normalise is None:
-        return found
-    if not isinstance(found, Partitioned):
+        return returned
+    if not isinstance(returned, Partitioned):
         text = f"applies only to arrays, but {plugin_ref.text} returns ClientData; leave it out"
         raise ScenarioError(f"data.normalise: {text}")
-    return normalize_data(found, config.normalise)
+    return normalize_data(returned, config.normalise)
 
 
 def _get_option_names(config: CustomData) -> set[str]:
-    """Return the keys that are passed to the user's code."""
+    """Return the keys under `data` that are passed to the user's dataset code as arguments."""
     return {option.name for option in getattr(config, "passed", ())}
 
 
 def _describe_source(plugin_ref: PluginRef) -> str:
-    """Return the name of the dataset in messages: its reference and the line that defines it."""
+    """Return a custom dataset's name for error messages: its reference, and the file and line that define it."""
     text = str(plugin_ref.text)
     return text if plugin_ref.location == text else f"{text} ({plugin_ref.location})"
 
 
 def _get_setting(config: CustomData, key: str) -> Any:
-    """Return the value of one of the `OVERRIDABLE` keys, or None if it belongs to the user's code."""
+    """Return the value of a key under `data`, or None if the key is passed to the user's code instead."""
     return None if key in _get_option_names(config) else getattr(config, key)
 
 
-def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed: int) -> Partitioned:
+def _partition_examples(config: CustomData, source: str, examples: GivenArrays, seed: int) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
-    arrays, partition = dict(one.arrays) if one.numbers else drop_masked_labels(one.arrays), config.partition
-    if one.natural or (CLIENT in arrays and isinstance(partition, Iid)):
+    arrays, partition = (
+        dict(examples.arrays) if examples.numbers else drop_masked_labels(examples.arrays),
+        config.partition,
+    )
+    if examples.natural or (CLIENT in arrays and isinstance(partition, Iid)):
         if not isinstance(partition, Iid | Natural):
             text = "remove this key, or return the examples without client IDs"
             raise ScenarioError(f"data.partition: {source} has client IDs; {text}")
@@ -232,9 +243,9 @@ def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed:
         text = "is required, because the examples have no client IDs; in Python, write"
         raise ScenarioError(f"data.clients: {text} data={{'dataset': ..., 'clients': 20}}")
     if "test" in arrays and not isinstance(partition, Natural) and not is_accepted():
-        text = "`test` marks the clients' own test rows, but there is no `client` array with client IDs"
+        text = "`test` marks the clients' local test rows, but there is no `client` array with client IDs"
         raise ScenarioError(f"data.dataset: {source}: {text}; a global test set is x_test and y_test")
-    marks = _pop_client_test_mask(config, source, arrays)
+    test_mask = _pop_client_test_mask(config, source, arrays)
     pooled = partition_arrays(
         arrays,
         source,
@@ -244,18 +255,21 @@ def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed:
         # Measured statistics give the same result for any divisor, so bytes need none.
         divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
         seed=seed,
-        numbers=one.numbers,
+        numbers=examples.numbers,
         tokens=config.normalise is None,
-        texts=one.texts,
+        texts=examples.texts,
     )
-    if marks is not None:
-        return split_own_test(pooled, ~marks[pooled.order])  # The mask is indexed by row of the pool.
+    if test_mask is not None:
+        return split_own_test(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
     return hold_out_per_client(pooled, config.test_per_client, seed)
 
 
 @dataclass(frozen=True, kw_only=True)
-class _KeywordData(CustomData):
-    """Custom data whose function has `**kwargs`. A saved `lazy: false` would reach that function on resume."""
+class _DataWithKwargs(CustomData):
+    """The config of a custom dataset that takes `**kwargs`.
+
+    The key `lazy` is not saved with the run, because the user's function would receive it on resume.
+    """
 
     lazy: bool = field(default=False, metadata={"internal": True})
 
@@ -263,45 +277,45 @@ class _KeywordData(CustomData):
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {dataset: ...}` for a user's function, class or examples."""
     target = plugin_ref.target
-    whole = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
-    if not whole:
-        options, named = read_plugin_options(extension_point, plugin_ref, without=GIVEN)
+    is_data = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
+    if not is_data:
+        options, argument_names = read_plugin_options(extension_point, plugin_ref, without=GIVEN)
         # `**kwargs` receives `lazy` too, as it did before the section had this key.
         options = tuple(replace(one, loose=False) if one.name == "lazy" else one for one in options)
         # A Dataset is read item by item, so fedsim does not call its `load` method.
-        loads = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
-        method = inspect.getattr_static(target, "load", None) if loads else None
+        may_have_load = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
+        method = inspect.getattr_static(target, "load", None) if may_have_load else None
         if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(GIVEN), None) is None:
             text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {', '.join(GIVEN)}"
             raise build_mismatch_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
-        options, named = (), frozenset()
+        options, argument_names = (), frozenset()
     else:
         raise build_mismatch_error(extension_point, plugin_ref)
 
     def call_user_code(self: Any, seed: int, folder: str) -> Any:
-        given = {"seed": seed, "folder": folder, "clients": self.clients, "test_fraction": self.test_fraction}
-        if whole:
+        arguments = {"seed": seed, "folder": folder, "clients": self.clients, "test_fraction": self.test_fraction}
+        if is_data:
             return target
-        made_of = target(**{name: given[name] for name in named}, **self.options())
-        if is_dataset(made_of):
-            return made_of
-        load = getattr(made_of, "load", None)
+        instance = target(**{name: arguments[name] for name in argument_names}, **self.options())
+        if is_dataset(instance):
+            return instance
+        load = getattr(instance, "load", None)
         if callable(load):
-            values, by_name = _find_load_arguments(load, given) or ((), {})
+            values, by_name = _find_load_arguments(load, arguments) or ((), {})
             return load(*values, **by_name)
-        if isinstance(target, type) and callable(made_of):
-            return made_of()
-        if isinstance(target, type) and hasattr(made_of, "x") and not hasattr(made_of, "rows"):
-            given = {name: getattr(made_of, name, None) for name in ARRAYS}
-            return {k: v for k, v in given.items() if v is not None and (k != "test" or np.ndim(v))}
-        return made_of
+        if isinstance(target, type) and callable(instance):
+            return instance()
+        if isinstance(target, type) and hasattr(instance, "x") and not hasattr(instance, "rows"):
+            arguments = {name: getattr(instance, name, None) for name in ARRAYS}
+            return {k: v for k, v in arguments.items() if v is not None and (k != "test" or np.ndim(v))}
+        return instance
 
     return build_plugin_config(
         extension_point,
         plugin_ref,
         "dataset",
-        _KeywordData if not whole and takes_any_keyword(target) and "lazy" not in plugin_ref.given else CustomData,
+        _DataWithKwargs if not is_data and takes_any_keyword(target) and "lazy" not in plugin_ref.given else CustomData,
         options=options,
         methods={"call_user_code": call_user_code},
         yields=OVERRIDABLE,
@@ -309,18 +323,18 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 
 def _find_load_arguments(
-    load: Any, given: Mapping[str, Any], *own: None
+    load: Any, arguments: Mapping[str, Any], *self_argument: None
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    """Return the positional and keyword arguments for a `load` method, or None if its signature does not fit.
+    """Return the positional and keyword arguments for a custom dataset's `load` method, or None if none fit.
 
     The method gets the values that it names. If its parameters have other names, it gets the seed and the folder.
     """
     signature = inspect.signature(load)
-    by_name = {name: value for name, value in given.items() if name in signature.parameters}
-    for values, named in (((), by_name), ((given["seed"], given["folder"]), {})):
+    by_name = {name: value for name, value in arguments.items() if name in signature.parameters}
+    for values, keywords in (((), by_name), ((arguments["seed"], arguments["folder"]), {})):
         with suppress(TypeError):
-            signature.bind(*own, *values, **named)
-            return values, named
+            signature.bind(*self_argument, *values, **keywords)
+            return values, keywords
     return None
 
 
@@ -346,7 +360,10 @@ def holds_examples(value: Any) -> bool:
 
 
 def get_partitioning_keys(value: Any) -> tuple[str, ...]:
-    """Return the partitioning keys that stay in effect when examples without client IDs replace the section."""
+    """Return the partitioning keys under `data` that are kept when Python examples replace a scenario's dataset.
+
+    No key is kept if the examples come with client IDs.
+    """
     return (
         ()
         if _has_clients(value) or not holds_examples(value)
@@ -368,4 +385,4 @@ EXTENSION_POINT = ExtensionPoint(
     holds_examples,
     get_partitioning_keys,
 )
-"""The extension point of `data: {dataset: ...}`."""
+"""Describes how fedsim loads a custom dataset that is named in `data.dataset`."""

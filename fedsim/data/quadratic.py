@@ -1,4 +1,4 @@
-"""The dataset `quadratic`: an objective whose optimum is known."""
+"""The dataset `quadratic`: each client minimizes a quadratic function, so the global optimum is known exactly."""
 
 from __future__ import annotations
 
@@ -16,19 +16,27 @@ from fedsim.data.partitions import AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 
 LARGEST = 1e19
-"""The largest coordinate of a center. Larger values would overflow float32 when squared."""
+"""The largest allowed coordinate of a quadratic's center. Larger values would overflow float32 when squared."""
 Positive = Annotated[float, Gt(0)]
 
 
 @dataclass(frozen=True)
 class QuadraticData:
-    """The quadratic objectives of N clients, as a `ClientData` without labels. A client's only example is its center.
+    """Client data for a quadratic problem: client i minimizes 0.5 k_i ||w - c_i||^2 over the model w.
+
+    It implements `fedsim.core.ClientData` without labels. A client's only example is its center c_i.
 
     Attributes
     ----------
-    centers : (N, d) c_i, float64.
-    curvature : (N,) k_i, float64.
+    centers : the minimizers c_i (clients, dimension), in float64.
+    curvature : the factors k_i (clients,), in float64.
     noise : the standard deviation of each coordinate of the gradient noise.
+
+    Examples
+    --------
+    >>> data = QuadraticData(centers=np.array([[0.0], [2.0]]), curvature=np.ones(2), noise=0.0)
+    >>> data.num_clients, data.input_shape
+    (2, (1,))
     """
 
     centers: npt.NDArray[np.float64]
@@ -37,27 +45,27 @@ class QuadraticData:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients, N."""
+        """The number of clients."""
         return len(self.centers)
 
     @property
     def num_examples(self) -> Ints:
-        """One example for each client, (N,)."""
+        """The number of examples of each client, which is always 1."""
         return np.ones(self.num_clients, np.int64)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """The shape of a center, (d,)."""
+        """The shape of a client's center (its minimizer), which is also the shape of the model."""
         return self.centers.shape[1:]
 
     @property
     def num_classes(self) -> int:
-        """Always 0, because there are no labels."""
+        """The number of classes, which is 0 because a quadratic problem has no labels."""
         return 0
 
     @property
     def test(self) -> Examples | None:
-        """Always None, because the objective is evaluated exactly."""
+        """The test set, which is None because the quadratic objective is evaluated exactly."""
         return None
 
     @property
@@ -66,12 +74,12 @@ class QuadraticData:
         return self.centers.nbytes + self.curvature.nbytes
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Return the clients' centers as examples: x (C, B, d) float32, and y (C, B) zeros."""
-        places = np.broadcast_to(clients[:, None], positions.shape)
-        return Examples(self.centers.astype(np.float32)[places], np.zeros(positions.shape, np.int64))
+        """Return the clients' centers as features (clients, batch, dimension) in float32, with zeros as targets."""
+        client_grid = np.broadcast_to(clients[:, None], positions.shape)
+        return Examples(self.centers.astype(np.float32)[client_grid], np.zeros(positions.shape, np.int64))
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """Return an array of shape (N, 0), because there are no labels."""
+        """Return an empty array of shape (clients, 0), because a quadratic problem has no labels."""
         return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
 
 
@@ -84,15 +92,15 @@ class Quadratic:
 
     dataset: Literal["quadratic"] = "quadratic"
     centers: tuple[tuple[float, ...], ...]
-    """The minimizer c_i of each client's objective, as a list of d numbers."""
+    """The minimizer of each client's objective, as one list of coordinates per client."""
     curvature: Positive | tuple[Positive, ...] = 1.0
-    """k_i: one number, or one for each client."""
+    """The factor k_i in client i's objective 0.5 k_i ||w - c_i||^2: one number, or one for each client."""
     noise: Annotated[float, Ge(0)] = 0.0
     """Standard deviation of the noise in each coordinate of every gradient."""
     clients: Annotated[int, Ge(1)] | None = None
-    """Optional. If given, it must equal the number of centers."""
+    """The number of clients. It is optional, and must equal the number of centers."""
     partition: AnyPoolPartition | None = None
-    """Ignored."""
+    """This key is ignored, because a quadratic problem has no examples to partition."""
 
     @property
     def num_clients(self) -> int | None:
@@ -100,26 +108,26 @@ class Quadratic:
         return len(self.centers)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
+        """Yield a (scenario key, error message) pair for each conflict between the options."""
         count = len(self.centers)
         if not count or not self.centers[0]:
             yield "centers", "give at least one center with at least one number, e.g. [[0.0], [2.0]]"
             return
         dimension = len(self.centers[0])
-        for place, center in enumerate(self.centers):
+        for index, center in enumerate(self.centers):
             if len(center) != dimension:
-                yield "centers", f"center {place} has {len(center)} numbers, but center 0 has {dimension}"
+                yield "centers", f"center {index} has {len(center)} numbers, but center 0 has {dimension}"
             elif not all(map(math.isfinite, center)):
-                yield "centers", f"center {place} is not finite: {list(center)}"
+                yield "centers", f"center {index} is not finite: {list(center)}"
             elif not all(abs(number) <= LARGEST for number in center):
-                yield "centers", f"center {place} must be within +-{LARGEST:g}, or float32 overflows: {list(center)}"
+                yield "centers", f"center {index} must be within +-{LARGEST:g}, or float32 overflows: {list(center)}"
         if isinstance(self.curvature, tuple) and len(self.curvature) != count:
             yield "curvature", f"give one number or one for each of the {count} centers, got {len(self.curvature)}"
         if self.clients not in (None, count):
             yield "clients", f"must equal the number of centers ({count}), got {self.clients}"
 
     def load(self, seed: int, folder: str = ".") -> QuadraticData:
-        """Return the objectives."""
+        """Return the clients' quadratic objectives as client data."""
         centers = np.array(self.centers, dtype=np.float64)
         curvature = np.empty(len(centers))
         curvature[:] = self.curvature

@@ -1,6 +1,6 @@
 """Make the random draws inside a custom `ClientData.rows()` reproducible.
 
-fedsim gathers examples in groups whose size depends on the lane and the engine. If `rows()` draws from the global
+fedsim gathers examples in groups whose size depends on how many clients train together. If `rows()` uses the global
 generators of Python, NumPy or PyTorch, fedsim calls it again in fixed units and seeds the generators for each unit:
 
 - for training, one batch of one client, seeded by (seed, round, client, step);
@@ -21,12 +21,15 @@ from fedsim.plugins.randomness import UnseededError, generator_states, rejecting
 from fedsim.plugins.reference import attach_sources
 
 Integers = npt.NDArray[np.int64]
-_CHECKED = 16
-"""How many clients `check_repeatable` tries."""
+_NUM_CHECKED_CLIENTS = 16
+"""The number of clients on which fedsim tests that custom client data is reproducible."""
 
 
 class SeededRows:
-    """Wraps custom client data and seeds its `rows()`. All other attributes are those of the wrapped object."""
+    """Wraps custom client data so that random augmentation in its `rows()` is reproducible.
+
+    All other attributes are those of the wrapped object.
+    """
 
     def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
         self._data, self._key = data, rng.digest(seed, f"rows.{part}")
@@ -42,28 +45,29 @@ class SeededRows:
         return getattr(self._data, name)
 
     def __getstate__(self) -> dict[str, Any]:
-        # A host needs the source of the user's class before it can unpickle the data.
+        # A worker process needs the source of the user's class before it can unpickle the data.
         return {**vars(self), "_data": attach_sources(self._data)}
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
-        """Return examples as `ClientData.rows` does. Each example always gets the same random draws."""
-        examples, drew = self._gather(clients, positions)
-        if not drew:
+        """Return the examples at `positions` of some clients. Each example always gets the same random augmentation."""
+        examples, used_randomness = self._gather(clients, positions)
+        if not used_randomness:
             return examples
         x, y = _copy_examples(examples)
         for (row, column), position in np.ndenumerate(positions):
             with seeded_from_key(self._key, 1, int(clients[row]), int(position)):
-                one = self._call_rows(clients[row : row + 1], np.array([[position]]))
-            x[row, column], y[row, column] = one.x[0, 0], one.y[0, 0]
+                example = self._call_rows(clients[row : row + 1], np.array([[position]]))
+            x[row, column], y[row, column] = example.x[0, 0], example.y[0, 0]
         return Examples(x, y)
 
     def batches(self, clients: Integers, positions: Integers, sizes: Integers, round: int, first: int) -> Examples:
-        """Return training batches, x (C, K * B, ...). Each batch gets random draws of its own.
+        """Return the training batches of several clients and local steps, each with its own random seed.
 
-        `positions` (C, K, B) and `sizes` (C, K) describe the steps `first`, `first` + 1, ... of the clients (C,).
+        `positions` has the shape (clients, steps, batch) and `sizes` has (clients, steps). They describe the local
+        steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
         """
-        examples, drew = self._gather(clients, positions.reshape(len(clients), -1))
-        if not drew:
+        examples, used_randomness = self._gather(clients, positions.reshape(len(clients), -1))
+        if not used_randomness:
             return examples
         (x, y), width = _copy_examples(examples), positions.shape[2]
         for row, step in np.argwhere(sizes).tolist():
@@ -78,7 +82,7 @@ class SeededRows:
         return _as_examples(self._data.rows(clients, positions), "rows()")
 
     def _gather(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
-        """Call `rows()` once, and return the examples and whether it used a global generator."""
+        """Call the user's `rows()` once. Return the examples, and whether the call used a global random generator."""
         with seeded_from_key(self._key, 0):
             before = generator_states()
             examples = self._call_rows(clients, positions)
@@ -93,20 +97,20 @@ class SeededRows:
         """
         remedy = "draw from the global generators (np.random, random, torch), which fedsim seeds for each batch"
         counts = np.asarray(self._data.num_examples)
-        clients = np.unique(np.linspace(0, len(counts) - 1, _CHECKED).astype(np.int64))
+        clients = np.unique(np.linspace(0, len(counts) - 1, _NUM_CHECKED_CLIENTS).astype(np.int64))
         clients = clients[counts[clients] > 0]
         positions = np.zeros((len(clients), 1), np.int64)
         try:
             with rejecting_unseeded_generators():
                 # The first call may import torch, whose generator cannot be seeded before that.
-                _, one, other = (_convert_to_bytes(self._gather(clients, positions)[0]) for _ in range(3))
+                _, first, second = (_convert_to_bytes(self._gather(clients, positions)[0]) for _ in range(3))
         except UnseededError as error:
             raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error
         except _NoExamplesError as error:
             raise ScenarioError(f"data.dataset: {source}: {error}") from error
         except Exception:  # Training reports this error for the client that causes it.
             return
-        if one != other:
+        if first != second:
             raise ScenarioError(
                 f"data.dataset: {source}: rows() returns different examples for the same request, so the run could "
                 f"not be reproduced or resumed; do not keep a generator or a counter in the data, but {remedy}"

@@ -1,4 +1,4 @@
-"""Statistics of a partition: client sizes, labels per client, and each client's distance from the overall data."""
+"""Statistics of a partition: client sizes, labels per client, and how far each client is from IID."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ _SAMPLED_CLIENTS = 1000
 
 @dataclass(frozen=True)
 class DataSummary:
-    """Statistics of a partition. Labels are counted for M clients: all, or a sample if data is generated on demand.
+    """The sizes and label counts of the clients, which show how non-IID a partition is.
+
+    Labels are counted for all clients, or for a sample of them if the data is generated on demand.
 
     Attributes
     ----------
-    num_examples : (N,) the number of training examples of each client.
-    looked_at : (M,) the clients whose labels were counted.
-    labels : (M, C) the number of examples of each label at these clients.
+    num_examples : the number of training examples of each client.
+    looked_at : the clients whose labels were counted.
+    labels : the number of examples per counted client and label, with shape (clients, classes).
     """
 
     num_examples: Ints
@@ -34,25 +36,25 @@ class DataSummary:
 
     @property
     def label_shares(self) -> Floats:
-        """Each client's label distribution, (M, C)."""
+        """Each client's label distribution, with shape (clients, classes)."""
         shares: Floats = self.labels / np.maximum(self.labels.sum(axis=1, keepdims=True), 1)
         return shares
 
     @property
     def overall_label_shares(self) -> Floats:
-        """The label distribution over all examples of the M clients, (C,)."""
+        """The label distribution over the examples of all counted clients, with one entry per class."""
         overall: Floats = self.labels.sum(axis=0) / max(int(self.labels.sum()), 1)
         return overall
 
     @property
     def labels_held(self) -> Ints:
-        """How many different labels each client has, (M,)."""
-        held: Ints = np.count_nonzero(self.labels, axis=1)
-        return held
+        """The number of different labels that each client has."""
+        counts: Ints = np.count_nonzero(self.labels, axis=1)
+        return counts
 
     @property
     def entropy(self) -> Floats:
-        """The entropy of each client's label distribution in bits, (M,): 0 for one label, log2 C for uniform.
+        """The entropy of each client's label distribution in bits: 0 for one label, log2(classes) for uniform.
 
         >>> DataSummary(np.array([4, 3]), np.arange(2), np.array([[2, 2], [3, 0]])).entropy.tolist()
         [1.0, 0.0]
@@ -64,7 +66,7 @@ class DataSummary:
 
     @property
     def distance(self) -> Floats:
-        """The total variation distance of each client's label distribution from the overall one, (M,), in [0, 1].
+        """The total variation distance, from 0 to 1, between each client's label distribution and the overall one.
 
         >>> DataSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).distance.tolist()
         [0.5, 0.5]
@@ -75,9 +77,9 @@ class DataSummary:
 
 def summarize_labels(data: ClientData) -> DataSummary:
     """Count the labels of every client, or of 1,000 evenly spaced clients if the data is generated on demand."""
-    everyone = np.arange(data.num_clients)
+    all_clients = np.arange(data.num_clients)
     if not isinstance(data, SyntheticData):
-        return DataSummary(data.num_examples, everyone, data.label_counts())
-    few = min(_SAMPLED_CLIENTS, data.num_clients)
-    looked_at = np.arange(few) * data.num_clients // few
-    return DataSummary(data.num_examples, looked_at, data.label_counts(looked_at))
+        return DataSummary(data.num_examples, all_clients, data.label_counts())
+    sample_size = min(_SAMPLED_CLIENTS, data.num_clients)
+    sample = np.arange(sample_size) * data.num_clients // sample_size
+    return DataSummary(data.num_examples, sample, data.label_counts(sample))

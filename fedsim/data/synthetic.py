@@ -20,10 +20,11 @@ from fedsim.data.partitions.assignment import Ints
 
 Floats = npt.NDArray[np.float64]
 
-_HELD_BYTES = 64 << 20
-"""Data up to this size is generated once at the start, and larger data on demand. The values are the same."""
+_MAX_IN_MEMORY_BYTES = 64 << 20
+"""Synthetic data of up to this many bytes is generated once at the start, and larger data on demand. The values are the
+same."""
 _BLOCK_ROWS = 4096
-"""The number of examples generated at a time, chosen to fit in the cache."""
+"""The number of examples generated at a time, chosen to fit in the CPU cache."""
 
 # Features are multiples of 2**-16 and model coefficients of 2**-12. Every logit is then an exact sum in float64 (unless
 # alpha or beta exceeds 100), so a label depends neither on the order of summation nor on the other clients in a block.
@@ -33,25 +34,27 @@ _MODEL_UNIT = 2.0**-12
 
 @dataclass(frozen=True, kw_only=True)
 class Lognormal:
-    """Client sizes floor(exp(mean + sigma z)) + min with z ~ N(0, 1): a few clients own most examples."""
+    """Log-normal client sizes, floor(exp(mean + sigma z)) + min with z ~ N(0, 1). A few clients have most examples."""
 
     law: Literal["lognormal"] = "lognormal"
     mean: float = 4.0
-    """Mean of the logarithm."""
+    """The mean of the logarithm of a client's number of examples."""
     sigma: Annotated[float, Ge(0)] = 2.0
-    """Standard deviation of the logarithm."""
+    """The standard deviation of the logarithm of a client's number of examples."""
     min: Annotated[int, Ge(1)] = 50
-    """Added to every client's draw."""
+    """The minimum number of examples per client, which is added to the log-normal draw."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the largest client could be too large for any machine."""
+        """Yield a (scenario key, error message) pair if the largest client could be too large for any machine."""
         if self.mean + 5 * self.sigma > 20:
             yield "mean", f"mean + 5 sigma must be at most 20 (5e8 examples), got {self.mean + 5 * self.sigma:g}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Synthetic(DatasetConfig):
-    """Synthetic(alpha, beta) of Li et al. 2020. Generated on demand, so a million clients need little memory.
+    """The Synthetic(alpha, beta) dataset of the FedProx paper. A million clients need little memory.
+
+    Examples are generated on demand.
 
     Li et al., "Federated optimization in heterogeneous networks", MLSys 2020, section 5.1. Client k has the model
     y = argmax(softmax(W_k x + b_k)) with W_k (classes x dimension) and b_k (classes) of independent N(u_k, 1) entries,
@@ -73,39 +76,47 @@ class Synthetic(DatasetConfig):
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
     alpha: Annotated[float, Ge(0)] = 1.0
-    """How much the clients' models differ: standard deviation of u_k."""
+    """How much the clients' labeling models differ: the standard deviation of the mean of a client's weights."""
     beta: Annotated[float, Ge(0)] = 1.0
-    """How much the clients' features differ: standard deviation of B_k."""
+    """How much the clients' features differ: the standard deviation of the center of a client's feature means."""
     iid: bool = False
     """Give every client the same distribution; alpha and beta then have no effect."""
     dimension: Annotated[int, Ge(1)] = 60
-    """Number of features."""
+    """The number of features of an example."""
     classes: Annotated[int, Ge(2)] = 10
-    """Number of labels."""
+    """The number of classes."""
     examples: Annotated[int, Ge(1)] | Lognormal = Lognormal()
     """The number of training examples per client: a fixed number, or a distribution."""
     test_examples: Annotated[int, Ge(1)] = 2000
     """The number of test examples. They are drawn evenly from the distributions of as many clients as possible."""
 
     def load(self, seed: int, folder: str = ".") -> SyntheticData | Partitioned:
-        """Return the data: in memory if it is small, and generated on demand otherwise. The values are the same."""
+        """Return the synthetic data: in memory if it is small, and otherwise generated on demand with equal values."""
         counts = _draw_client_sizes(self, seed)
-        data = SyntheticData(self, seed, counts, _test_split(self, seed))
+        data = SyntheticData(self, seed, counts, _generate_test_set(self, seed))
         counts.setflags(write=False)
-        held = int(counts.sum()) * (4 * self.dimension + 8)
-        return materialize(data) if held <= _HELD_BYTES else data
+        num_bytes = int(counts.sum()) * (4 * self.dimension + 8)
+        return materialize(data) if num_bytes <= _MAX_IN_MEMORY_BYTES else data
 
 
 @dataclass(frozen=True)
 class SyntheticData:
-    """A `ClientData` that generates examples on demand. It stores only the client sizes and the test set.
+    """Synthetic client data that generates examples on demand. It implements `fedsim.core.ClientData`.
+
+    Only the client sizes and the test set are stored.
 
     Attributes
     ----------
-    law : the dataset's configuration.
+    law : the options of the dataset `synthetic`.
     seed : the scenario's seed.
-    num_examples : (N,) the number of training examples of each client.
+    num_examples : the number of training examples of each client.
     test : the global test set.
+
+    Examples
+    --------
+    >>> data = SyntheticData(Synthetic(clients=2, dimension=5), seed=1, num_examples=np.array([3, 3]), test=None)
+    >>> data.rows(np.array([1]), np.array([[0, 1, 2]])).x.shape
+    (1, 3, 5)
     """
 
     law: Synthetic
@@ -115,7 +126,7 @@ class SyntheticData:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients, N."""
+        """The number of clients."""
         return self.law.clients
 
     @property
@@ -135,7 +146,7 @@ class SyntheticData:
         return self.num_examples.nbytes + test
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Generate the examples at `positions` (C, B) of `clients` (C,): x (C, B, dimension) and y (C, B)."""
+        """Generate the examples at `positions` (clients, batch) within the given clients' training data."""
         width = int(positions.max(initial=-1)) + 1
         if positions.shape[1] <= width:
             return _generate_examples(self.law, self.seed, clients, positions)
@@ -147,50 +158,50 @@ class SyntheticData:
         return Examples(rows.x[owner, positions], rows.y[owner, positions])
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """Return the number of examples of each label at each client (or at each of `clients`), (N, C).
+        """Return the number of examples per client and label, for all clients or only for `clients`.
 
         This generates all examples of these clients, block by block.
         """
         ids = np.arange(self.num_clients) if clients is None else clients
         counts = np.zeros((len(ids), self.num_classes), np.int64)
-        for places, positions, mask in _iterate_blocks(self.num_examples[ids]):
-            y = _generate_examples(self.law, self.seed, ids[places], positions).y
-            flat = (np.arange(len(places))[:, None] * self.num_classes + y)[mask]
-            counts[places] += np.bincount(flat, minlength=len(places) * self.num_classes).reshape(len(places), -1)
+        for indices, positions, mask in _iterate_blocks(self.num_examples[ids]):
+            y = _generate_examples(self.law, self.seed, ids[indices], positions).y
+            flat = (np.arange(len(indices))[:, None] * self.num_classes + y)[mask]
+            counts[indices] += np.bincount(flat, minlength=len(indices) * self.num_classes).reshape(len(indices), -1)
         return counts
 
 
 def materialize(data: SyntheticData) -> Partitioned:
-    """Return the same data with every example held in memory."""
+    """Generate all examples of a synthetic dataset, and return them as client data in memory."""
     counts, total = data.num_examples, int(data.num_examples.sum())
     starts = np.cumsum(counts) - counts
     x = np.empty((total, data.law.dimension), np.float32)
     y = np.empty(total, np.int64)
-    for places, positions, mask in _iterate_blocks(counts):
-        rows = _generate_examples(data.law, data.seed, places, positions)
-        index = (starts[places][:, None] + positions)[mask]
+    for indices, positions, mask in _iterate_blocks(counts):
+        rows = _generate_examples(data.law, data.seed, indices, positions)
+        index = (starts[indices][:, None] + positions)[mask]
         x[index], y[index] = rows.x[mask], rows.y[mask]
     owners = np.repeat(np.arange(data.num_clients), counts)
     assert data.test is not None
     return build_partitioned(x, y, owners, data.num_clients, data.num_classes, test=(data.test.x, data.test.y))
 
 
-def _draw_client_sizes(law: Synthetic, seed: int) -> Ints:
-    """Return the clients' sizes (N,). The size of client i depends only on (seed, i)."""
-    if not isinstance(law.examples, Lognormal):
-        return np.full(law.clients, law.examples, np.int64)
+def _draw_client_sizes(config: Synthetic, seed: int) -> Ints:
+    """Draw each client's number of examples. A client's size depends only on the seed and its index."""
+    if not isinstance(config.examples, Lognormal):
+        return np.full(config.clients, config.examples, np.int64)
     z = _compute_normal_quantiles()[
-        (uniforms(digest(seed, "synthetic.size"), np.arange(law.clients)) * 2**16).astype(np.int64)
+        (uniforms(digest(seed, "synthetic.size"), np.arange(config.clients)) * 2**16).astype(np.int64)
     ]
-    return np.floor(np.exp(law.examples.mean + law.examples.sigma * z)).astype(np.int64) + law.examples.min
+    return np.floor(np.exp(config.examples.mean + config.examples.sigma * z)).astype(np.int64) + config.examples.min
 
 
-def _test_split(law: Synthetic, seed: int) -> Examples:
-    """Generate `test_examples` new examples in equal parts from clients that are evenly spaced over all ids."""
-    places = np.arange(law.test_examples)
-    drawn_from = min(law.clients, law.test_examples)
-    clients = places % drawn_from * law.clients // drawn_from
-    rows = _generate_examples(law, seed, clients, (places // drawn_from)[:, None], purpose="synthetic.test")
+def _generate_test_set(config: Synthetic, seed: int) -> Examples:
+    """Generate the global test set, with equally many examples from clients that are evenly spaced over all ids."""
+    indices = np.arange(config.test_examples)
+    drawn_from = min(config.clients, config.test_examples)
+    clients = indices % drawn_from * config.clients // drawn_from
+    rows = _generate_examples(config, seed, clients, (indices // drawn_from)[:, None], purpose="synthetic.test")
     x, y = rows.x[:, 0], rows.y[:, 0]
     x.setflags(write=False)
     y.setflags(write=False)
@@ -198,35 +209,39 @@ def _test_split(law: Synthetic, seed: int) -> Examples:
 
 
 def _generate_examples(
-    law: Synthetic, seed: int, clients: Ints, positions: Ints, purpose: str = "synthetic.example"
+    config: Synthetic, seed: int, clients: Ints, positions: Ints, purpose: str = "synthetic.example"
 ) -> Examples:
-    """Generate the examples at `positions` (C, B) of `clients` (C,), block by block."""
-    x = np.empty((*positions.shape, law.dimension), np.float32)
+    """Generate the synthetic examples at `positions` (clients, batch) of the given clients, block by block."""
+    x = np.empty((*positions.shape, config.dimension), np.float32)
     y = np.empty(positions.shape, np.int64)
     key = digest(seed, purpose)
     step = max(1, _BLOCK_ROWS // max(1, positions.shape[1]))
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
-        means, models = _draw_client_models(law, seed, clients[part])
-        _fill_block(law, key, clients[part], positions[part], means, models, x[part], y[part])
+        means, models = _draw_client_models(config, seed, clients[part])
+        _fill_block(config, key, clients[part], positions[part], means, models, x[part], y[part])
     return Examples(x, y)
 
 
-def _draw_client_models(law: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
-    """Return v_k (C, dimension) and the models (C, dimension + 1, classes) in units of _MODEL_UNIT, b_k as last row."""
-    size = (law.dimension + 1) * law.classes
-    if law.iid:
+def _draw_client_models(config: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
+    """Draw each client's feature mean and its linear labeling model.
+
+    The means have the shape (clients, dimension). The models have the shape (clients, dimension + 1, classes), are in
+    units of `_MODEL_UNIT`, and have the bias as their last row.
+    """
+    size = (config.dimension + 1) * config.classes
+    if config.iid:
         models = np.rint(_draw_normals(digest(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT)
-        return np.zeros((len(clients), law.dimension)), models.reshape(1, law.dimension + 1, law.classes)
+        return np.zeros((len(clients), config.dimension)), models.reshape(1, config.dimension + 1, config.classes)
     centers = _draw_normals(digest(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
-    means = law.beta * centers[:, 1:] + _draw_normals(digest(seed, "synthetic.mean"), clients, law.dimension)
+    means = config.beta * centers[:, 1:] + _draw_normals(digest(seed, "synthetic.mean"), clients, config.dimension)
     models = np.rint(_draw_normals(digest(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
-    models += np.rint(law.alpha * centers[:, :1] / _MODEL_UNIT)
-    return means, models.reshape(len(clients), law.dimension + 1, law.classes)
+    models += np.rint(config.alpha * centers[:, :1] / _MODEL_UNIT)
+    return means, models.reshape(len(clients), config.dimension + 1, config.classes)
 
 
 def _fill_block(
-    law: Synthetic,
+    config: Synthetic,
     key: int,
     clients: Ints,
     positions: Ints,
@@ -235,9 +250,9 @@ def _fill_block(
     x: npt.NDArray[np.float32],
     y: Ints,
 ) -> None:
-    """Write the features and labels of one block."""
-    deviations = np.arange(1, law.dimension + 1) ** -0.6 / _FEATURE_UNIT  # the root of j**-1.2
-    z = _draw_normals(key, (clients[:, None], positions), law.dimension)
+    """Generate the features and labels of a block of synthetic examples, and write them into `x` and `y`."""
+    deviations = np.arange(1, config.dimension + 1) ** -0.6 / _FEATURE_UNIT  # the root of j**-1.2
+    z = _draw_normals(key, (clients[:, None], positions), config.dimension)
     z *= deviations
     z += (means / _FEATURE_UNIT)[:, None, :]
     np.rint(z, out=z)
@@ -248,7 +263,10 @@ def _fill_block(
 
 
 def _draw_normals(key: int, at: Any, size: int) -> Floats:
-    """Return `size` standard normal numbers for each coordinate in `at` (an array, or several that broadcast)."""
+    """Return `size` standard normal numbers for each index in `at`. They depend only on `key` and the index.
+
+    `at` is an array of indices, or a tuple of such arrays that broadcast together.
+    """
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
     words = bits(key, *coordinates, np.arange(-(-size // 4)))
     quarters = np.ascontiguousarray(words).view(np.uint16)  # Each 64-bit word gives four draws.
@@ -257,23 +275,23 @@ def _draw_normals(key: int, at: Any, size: int) -> Floats:
 
 @cache
 def _compute_normal_quantiles() -> Floats:
-    """Return the 2**16 midpoint quantiles of N(0, 1), as float32 values so that every machine has the same."""
+    """Return 2**16 quantiles of the standard normal, rounded to float32 so that they are equal on every machine."""
     upper = [NormalDist().inv_cdf((k + 0.5) / 2**16) for k in range(2**15, 2**16)]
     half = np.array(upper, dtype=np.float32).astype(np.float64)
     return np.concatenate([-half[::-1], half])
 
 
 def _iterate_blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
-    """Yield blocks that cover all examples, smallest clients first: (clients (C,), positions (C, B), mask (C, B))."""
+    """Split all clients' examples into blocks, smallest clients first. Yield (clients, positions, validity mask)."""
     order = np.argsort(counts, kind="stable")
     start = 0
     while start < len(order):
-        most = int(counts[order[start]])
-        end = start + max(1, _BLOCK_ROWS // max(1, most))
-        places = order[start:end]
-        width = int(counts[places].max())
+        smallest = int(counts[order[start]])
+        end = start + max(1, _BLOCK_ROWS // max(1, smallest))
+        indices = order[start:end]
+        width = int(counts[indices].max())
         for first in range(0, width, 16 * _BLOCK_ROWS):
             positions = np.arange(first, min(first + 16 * _BLOCK_ROWS, width))
-            grid = np.broadcast_to(positions, (len(places), len(positions)))
-            yield places, grid, grid < counts[places][:, None]
+            grid = np.broadcast_to(positions, (len(indices), len(positions)))
+            yield indices, grid, grid < counts[indices][:, None]
         start = end

@@ -45,12 +45,14 @@ from fedsim.tabular.errors import ReadError
 from fedsim.tabular.numbers import DecimalMark
 
 MIN_PIXELS = 49
-"""This many columns of whole numbers from 0 to 255 are taken for an image. The smallest common images have 7 x 7."""
+"""A table with at least this many columns of integers from 0 to 255 is assumed to hold images. The smallest common
+images have 7 x 7 pixels."""
 MAX_CACHED_CELLS = 1 << 24
-"""A larger parsed table is released once it has been loaded."""
+"""A parsed table with more cells than this is dropped from the cache once the run has loaded it."""
 
 _last_parsed: dict[str, ParsedTable] = {}
-"""The last table, by its options and content. Validation, the warnings and the run all need it."""
+"""A cache of the most recently parsed table, which validation, the warnings and the run all need. The key consists of
+the options and the files' hashes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,9 +67,9 @@ class Table(DatasetConfig):
 
     dataset: Literal["table"] = "table"
     path: InputPath
-    """The file, relative to the scenario file."""
+    """The table file, relative to the scenario file."""
     label: Annotated[str, MinLen(1)] | None = None
-    """The column to predict. Only a language model needs none."""
+    """The name of the column to predict. It is required, except for a language model."""
     features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
     """The input columns, or `all`. Text columns are one-hot encoded. The default is every named column of numbers."""
     client: Annotated[str, MinLen(1)] | None = None
@@ -82,37 +84,39 @@ class Table(DatasetConfig):
     divide_by: Annotated[float, Gt(0)] | None = field(default=None, metadata=LATER)
     """Divide the features by this number, e.g. 255 for pixels."""
     normalise: Normalise = None
-    """Standardize the features: `channel` uses the training rows' statistics; or give {mean: [...], std: [...]}."""
+    """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the
+    training set. The default leaves the features unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of each client's examples that it holds out for `evaluate.clients`."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
     test_path: InputPath | None = field(default=None, metadata=LATER)
-    """A file with the test set. It replaces `test_fraction`."""
+    """A separate table file with the test set. If it is given, `test_fraction` is not used."""
     missing: Missing = field(default="error", metadata=LATER)
-    """What to do with empty cells and `?`: stop, drop the row, or impute the median or the most frequent category."""
+    """What to do with empty cells and `?`: stop with an error, drop the row, or impute the median or the most frequent
+    category."""
     rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=LATER)
     """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class."""
     columns: tuple[str, ...] = field(default=(), metadata=LATER)
     """The names of all columns of a file without a header."""
     decimal: DecimalMark | None = field(default=None, metadata=LATER)
-    """The decimal mark of the file. It is needed only if numbers such as 1,234 leave it open."""
+    """The decimal mark of the file, `point` or `comma`. It is needed only if numbers such as 1,234 are ambiguous."""
     delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=LATER)
     """The character between cells, if it is not a comma, semicolon, tab or `|`. A space means any number of spaces."""
     encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
     """The text encoding, e.g. cp1251 or shift_jis, if it is not UTF-8, UTF-16 or cp1252."""
     sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
-    """The sheet of a workbook. The default is the one that has the label column."""
+    """The name of the sheet to read from an Excel workbook. The default is the sheet that has the label column."""
     text: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
-    """The column of text for the model's tokenizer. Without `label`, a language model learns all its tokens."""
+    """The column of text for the model's tokenizer. Without `label`, a language model is trained on all its tokens."""
     prompt: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
-    """The column of prompts for a language model. They do not count in the loss."""
+    """The column of prompts for a language model. Prompt tokens do not count in the loss."""
     response: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
     """The column of responses, which a language model learns to give to the prompts."""
     max_length: Annotated[int, Ge(2)] | None = field(default=None, metadata=LATER)
-    """The most tokens of a text, or of a prompt with its response. The default is the model's limit."""
+    """The maximum number of tokens in a text, or in a prompt with its response. The default is the model's limit."""
 
     def __post_init__(self) -> None:
-        names = _ColumnNames(self.columns or ())
+        names = _CallableColumnNames(self.columns or ())
         names.table = self
         object.__setattr__(self, "columns", names)
 
@@ -123,17 +127,20 @@ class Table(DatasetConfig):
         return {key: name for key, name in named.items() if name is not None}
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
-        yield from self._text_problems()
+        """Yield a (scenario key, error message) pair for each conflict between the options."""
+        yield from self._find_text_problems()
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or name the column of client ids in `client`"
         if self.client is not None and not isinstance(self.partition, Iid):
             yield "partition", f"the column {self.client} already assigns the rows; remove `partition` or `client`"
-        for place, name in enumerate(self._named_features):
-            if name in self._named_features[:place]:
-                yield f"features.{place}", f"{name} is listed twice"
+        for index, name in enumerate(self._named_features):
+            if name in self._named_features[:index]:
+                yield f"features.{index}", f"the column {name} is listed twice; remove the duplicate"
             elif name in (self.label, self.client):
-                yield f"features.{place}", f"{name} is {'the label' if name == self.label else 'the client'}"
+                yield (
+                    f"features.{index}",
+                    f"{name} is the {'label' if name == self.label else 'client'} column; remove it",
+                )
         if self.client is not None and self.client == self.label:
             yield "client", f"{self.client} is already the label column; choose another column"
         if self.encoding is not None and not is_text_encoding(self.encoding):
@@ -141,7 +148,7 @@ class Table(DatasetConfig):
         if self.delimiter in ('"', "\n", "\r"):
             yield "delimiter", "cannot be a quote or a line break"
 
-    def _text_problems(self) -> Iterator[tuple[str, str]]:
+    def _find_text_problems(self) -> Iterator[tuple[str, str]]:
         keys = list(self.text_columns)
         if not keys:
             if self.label is None:
@@ -154,13 +161,13 @@ class Table(DatasetConfig):
         elif self.text is None and len(keys) == 1:
             yield "response" if self.response is None else "prompt", f"is required together with `{keys[0]}`"
         elif self.text is None and self.label is not None:
-            yield "label", "the response is the target; remove `label`"
+            yield "label", "cannot be combined with `response`, which is already the target; remove `label`"
         for key in ("features", "divide_by", "normalise"):
             if getattr(self, key) is not None:
                 yield key, f"applies to columns of features, but the input is `{keys[0]}`; remove `{key}`"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Read the files, and yield (key, message) if they cannot be used."""
+        """Read the table files, and yield a (scenario key, error message) pair if they cannot be used."""
         try:
             if not is_accepted():
                 self._parse_table(folder)
@@ -168,11 +175,13 @@ class Table(DatasetConfig):
             yield error.key, error.message
 
     def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the features look like unscaled pixels."""
+        """Yield a (scenario key, error message) pair if the features look like unscaled pixels."""
         if self.divide_by is not None or self.normalise is not None or is_accepted():
             return
         try:
-            columns = [one.values[:1000] for one in self._parse_table(folder).features if one.categories is None]
+            columns = [
+                feature.values[:1000] for feature in self._parse_table(folder).features if feature.categories is None
+            ]
         except ColumnError:  # `problems_in` reports it.
             return
         x = np.array(columns)
@@ -184,7 +193,10 @@ class Table(DatasetConfig):
             )
 
     def warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for dropped columns and rows, and for likely mistakes. See `load` for the parameters."""
+        """Yield (scenario key, warning) pairs for dropped columns and rows, and for likely mistakes in the table.
+
+        The parameters are those of `load`.
+        """
         with suppress(ScenarioError):  # Validation or the run reports it.
             table = self._parse_table(folder)
             yield from table.warnings
@@ -206,17 +218,17 @@ class Table(DatasetConfig):
     def used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
         """Return the names of the feature columns, and the reason for each column that is not used."""
         table = self._parse_table(folder)
-        return tuple(one.name for one in table.features), dict(table.dropped)
+        return tuple(feature.name for feature in table.features), dict(table.dropped)
 
     def load(self, seed: int, folder: str = ".", answers: str | None = None) -> Partitioned:
-        """Read the table, split it, and encode its features.
+        """Read the table, hold out a test set, partition the rows among the clients, and encode the features.
 
         Parameters
         ----------
         seed : determines the test split and the partition.
         folder : where relative paths start.
-        answers : the targets that the scenario's loss expects (`Loss.answers`), if it names a loss. This decides
-            whether labels such as 1.0 are classes.
+        answers : the kind of output that the scenario's loss expects, such as `classes`, if it names a loss. This
+            decides whether labels such as 1.0 are classes.
 
         Raises
         ------
@@ -249,9 +261,9 @@ class Table(DatasetConfig):
         return () if self.features is None or self.features == "all" else tuple(self.features)
 
     def _parse_table(self, folder: str) -> ParsedTable:
-        """Return the parsed table. Raise ColumnError for any problem."""
-        given = {"path": self.path, "test_path": self.test_path}
-        paths = {key: place_of(path, folder) for key, path in given.items() if path is not None}
+        """Parse the table files, or return the cached result. Raise ColumnError for any problem."""
+        options_by_key = {"path": self.path, "test_path": self.test_path}
+        paths = {key: place_of(path, folder) for key, path in options_by_key.items() if path is not None}
         for key, path in paths.items():
             if not path.is_file():
                 kind = "is a folder" if path.is_dir() else "does not exist"
@@ -270,11 +282,11 @@ class Table(DatasetConfig):
                 files = [open_table(path, *names, dialect, self.decimal) for path in paths.values()]
                 table = _last_parsed[identity] = TableParser(files, *options).parse()
             except ReadError as error:
-                raise _column_error(error, paths["path"]) from None
+                raise _convert_read_error(error, paths["path"]) from None
         return table
 
     def _split_rows(self, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
-        """Split and partition the rows. Each example's only feature is its row index, because encoding comes later."""
+        """Hold out a test set and partition the row numbers among the clients. The features are encoded later."""
         label, main = table.label, table.num_main_rows
         rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
         if label.texts is not None:
@@ -312,7 +324,7 @@ class Table(DatasetConfig):
         return normalize_data(data, self.normalise)
 
 
-class _ColumnNames(tuple[str, ...]):
+class _CallableColumnNames(tuple[str, ...]):
     """The value of `Table.columns`. In release 0.2, `columns(folder)` was a method, so the value can be called."""
 
     table: Table
@@ -335,9 +347,9 @@ def _is_regression(label: LabelColumn, answers: str | None) -> bool:
     return not has_few_values(len(np.unique(label.values)), len(label.values))
 
 
-def _column_error(error: ReadError, main: Path) -> ColumnError:
+def _convert_read_error(error: ReadError, main: Path) -> ColumnError:
     """Convert a read error to a ColumnError at the `data` key that the user can set to fix it."""
     key = error.option or ("path" if error.path == main else "test_path")
-    place = f"line {error.line} of {error.path}:" if error.line else str(error.path)
+    location = f"line {error.line} of {error.path}:" if error.line else str(error.path)
     advice = f"; or set `data.{key}`" if key == "encoding" else ""
-    return ColumnError(key, f"{place} {error.message}{advice}")
+    return ColumnError(key, f"{location} {error.message}{advice}")

@@ -25,40 +25,43 @@ from fedsim.tabular.errors import ReadError
 class Text(DatasetConfig):
     """Next-character prediction on a text file, or next-token prediction on your own token ids in a .npy file.
 
-    An example is a window of T tokens, and its target is the same window shifted by one token. In a text, each distinct
-    character is a token; tokens are numbered in sorted order. Each client holds one contiguous part.
+    An example is a fixed-length window of tokens, and its target is the same window shifted by one token. In a text,
+    each distinct character is a token; tokens are numbered in sorted order.
+    Each client holds one contiguous part of the file.
     """
 
     dataset: Literal["text"] = "text"
     path: InputPath
-    """A text file (UTF-8, UTF-16 or cp1252), or a .npy file of token ids (n,); relative to the scenario file."""
+    """A text file (UTF-8, UTF-16 or cp1252), or a .npy file with a one-dimensional array of token ids. The path is
+    relative to the scenario file."""
     window: Annotated[int, Ge(1)] = 32
-    """T, the number of tokens in an example."""
+    """The number of tokens in one example (the sequence length)."""
     stride: Annotated[int, Ge(1)] | None = None
     """The distance between the starts of two windows. The default is `window`, so that they do not overlap."""
     clients: Annotated[int, Ge(1)] | None = None
-    """The number of clients, which get parts of equal length. It is not needed with `client`."""
+    """The number of clients. Each gets an equally long part of the text. It is not needed if `client` is set."""
     client: Annotated[str, MinLen(1)] | None = None
-    """The separator between the parts of two clients, e.g. a line of dashes. It is removed from the text."""
+    """The string that separates the texts of two clients in the file, such as a line of dashes. It is removed from the
+    text."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share at the end of each client's part that is held out as the test set. No window crosses the cut."""
+    """The fraction at the end of each client's text that is held out as the test set. No window crosses the split."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
+        """Yield a (scenario key, error message) pair for each conflict between the options."""
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or give the separator between their parts in `client`"
         if self.client is not None and self.holds_ids:
             yield "client", "is only for text files; with token ids, set `clients` instead"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the file is missing."""
+        """Yield a (scenario key, error message) pair if the text file is missing."""
         path = place_of(self.path, folder)
         if not path.is_file():
             kind = "is a folder" if path.is_dir() else "does not exist"
             yield "path", f"{path} {kind}; expected a text file, or token ids in a .npy file"
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the file and cut it into windows."""
+        """Read the text, divide it among the clients, and split it into fixed-length examples."""
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         path = place_of(self.path, folder)
@@ -72,11 +75,11 @@ class Text(DatasetConfig):
 
     @property
     def holds_ids(self) -> bool:
-        """Whether the file holds token ids instead of a text."""
+        """Whether `path` is a .npy file of token ids instead of a text file."""
         return self.path.lower().endswith(".npy")
 
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
-        """Return the tokens of each client, and the vocabulary size."""
+        """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
         text = _read_text(path)
         if self.client is not None and self.client not in text and not is_accepted():
             raise ScenarioError(f"data.client: {self.client!r} does not occur in {path}; line ends are read as '\\n'")
@@ -101,7 +104,7 @@ class Text(DatasetConfig):
         return self._split_evenly(ids.astype(np.int64)), int(ids.max()) + 1
 
     def _split_evenly(self, tokens: Ints) -> list[Ints]:
-        """Return parts of the same length, to within one token."""
+        """Split a token sequence into one contiguous part per client. The lengths differ by at most one."""
         assert self.clients is not None, "`problems` requires it"
         ends = np.arange(1, self.clients) * len(tokens) // self.clients
         return np.split(tokens, ends)

@@ -1,4 +1,4 @@
-"""The built-in models, one per file. `modules` builds PyTorch modules, and `starting` draws initial weights.
+"""The built-in models, one per file. `modules` builds PyTorch modules, and `initialization` draws their weights.
 
 Importing this package does not import torch.
 """
@@ -15,8 +15,14 @@ __all__ = ["Model", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, type[Model]]:
-    """Return the config class of each built-in model, by its name in `model: {name: ...}`.
+    """Return the config class of each built-in model.
 
+    Returns
+    -------
+    A dict whose keys are the values that `model.name` accepts.
+
+    Examples
+    --------
     >>> catalogue()["mlp"].__name__
     'Mlp'
     """

@@ -28,23 +28,24 @@ class Cnn(Network):
     channels: Annotated[tuple[Width, ...], MinLen(1)] = (32, 32)
     """The number of filters in each convolution. Each is followed by ReLU and 2x2 max pooling."""
     kernel: Annotated[int, Ge(1)] = 3
-    """The side of the convolution kernels; must be odd. Borders are padded, so only pooling shrinks the image."""
+    """The height and width of the convolution kernels, which must be odd. Borders are padded, so only pooling shrinks
+    the image."""
     dense: tuple[Width, ...] = (256, 64)
     """The number of units in each dense layer before the output layer."""
     convolves: ClassVar[bool] = True
 
     @property
     def smallest_side(self) -> int:
-        """The smallest image side that the model accepts. Each pooling halves the image."""
+        """The smallest image height and width that the model accepts. Each pooling layer halves the image."""
         return 1 << len(self.channels)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each invalid option."""
+        """Yield a (scenario key, error message) pair for each invalid option."""
         if self.kernel % 2 == 0:
             yield "kernel", f"must be odd, got {self.kernel}"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the network: (B, channels, H, W) -> logits (B, C).
+        """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).
 
         Borders are padded, so k poolings need images of at least 2^k on a side.
         """
@@ -53,15 +54,15 @@ class Cnn(Network):
         from fedsim.models.modules.pooling import pool_and_relu
 
         channels, side, dense = self.channels, self.kernel, self.dense
-        first, height, width = require_image_shape(self.name, input_shape, self.smallest_side)
+        image_channels, height, width = require_image_shape(self.name, input_shape, self.smallest_side)
         features = channels[-1] * (height >> len(channels)) * (width >> len(channels))
 
         class CnnModule(nn.Module):
             def __init__(self) -> None:
                 super().__init__()
                 self.convolutions = nn.ModuleList(
-                    nn.Conv2d(inside, outside, side, padding=side // 2)
-                    for inside, outside in pairwise([first, *channels])
+                    nn.Conv2d(in_channels, out_channels, side, padding=side // 2)
+                    for in_channels, out_channels in pairwise([image_channels, *channels])
                 )
                 self.dense = nn.ModuleList(nn.Linear(a, b) for a, b in pairwise([features, *dense, num_outputs]))
 

@@ -1,4 +1,4 @@
-"""Base classes of model configs. A config builds a PyTorch module and says which kernel can train it."""
+"""The base classes of model configs. A model config builds a PyTorch module and creates its initial weights."""
 
 from __future__ import annotations
 
@@ -24,72 +24,88 @@ BufferMode = Literal["average", "local", "frozen"]
 
 @dataclass(frozen=True, kw_only=True)
 class Model(ABC):
-    """The options of one model. Each concrete class declares its scenario name as `name: Literal["..."]`.
+    """The base class of model configs, which hold the options under `model:` and build a PyTorch module.
 
-    A model's file imports torch only inside `module`, so that reading a scenario does not import torch.
+    A subclass declares its name in a scenario as `name: Literal["..."]`, and implements `build_module` and
+    `create_initial_parameters`. It imports torch only inside `build_module`, so that reading a scenario does not import
+    torch.
+
+    Attributes
+    ----------
+    name : the value of `model.name` that selects the model.
+
+    Examples
+    --------
+    This line of a scenario selects the subclass `Mlp`:
+
+        model: {name: mlp, hidden: [64, 32]}
     """
 
     name: str
     """The name of the model."""
 
     trained_by: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]] = "vmap"
-    """The kernel that trains several clients at once: `stack` for linear layers with ReLU between them, `vmap` for any
-    other module, and `quadratic` for the model `point`. A model that is known to need `sequential` is not tested for
-    batched training.
-    """
+    """The implementation of batched local training (the kernel) that suits the model: `stack` for linear layers with
+    ReLU between them, `vmap` for any other module, and `quadratic` for the model `point`. With `sequential`, clients
+    train one at a time, and fedsim does not try to batch them."""
     convolves: ClassVar[bool] = False
-    """Whether the model is convolutional. It then needs images (channels, height, width) with sides of at least
-    `smallest_side`, and on a CPU it trains with the kernels for convolutions."""
+    """Whether the model is convolutional. It then needs images (channels, height, width) of a minimum size, and on a
+    CPU it uses the training code that is optimized for convolutions."""
 
     tokens: ClassVar[bool] = False
-    """Whether the inputs are token ids. The other built-in models receive integer features as float32."""
+    """Whether the model's inputs are token ids. Other built-in models receive integer features as float32."""
     brought: ClassVar[bool] = False
-    """Whether the module is user code. It may then have buffers, frozen parameters and random draws, and fedsim chooses
-    its kernel by trying it on a few examples."""
+    """Whether the module is treated as user code. It may then have buffers, frozen parameters and dropout, and fedsim
+    runs it on a few examples to choose how to train it."""
 
     @property
     def buffer_mode(self) -> BufferMode:
-        """How buffers are aggregated. The built-in models have no buffers."""
+        """How the module's buffers, such as BatchNorm statistics, are aggregated. Built-in models have no buffers."""
         return "average"
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the module's own initial weights are used. It is then built with seeded generators."""
+        """Whether the weights that the module creates for itself are used. If so, it is built with a fixed seed."""
         return self.brought
 
     @property
     def saves_frozen_tensors(self) -> bool:
-        """Whether params.npz also holds the tensors that training does not change."""
+        """Whether the saved model (params.npz) also holds the frozen tensors, which training does not change."""
         return True
 
     @property
     def start_file(self) -> Weights | None:
-        """The file with the initial weights, or None."""
+        """The file from which the model's initial weights are loaded, or None if there is none."""
         return None
 
     def with_files(self, folder: str) -> Model:
-        """Return the config with its files read from `folder`, so that hosts do not need to read them."""
+        """Return a copy of the config with its files read from `folder`, so that workers need not read them."""
         return self
 
     def find_head(self, module: nn.Module) -> tuple[str, ...]:
-        """Return the names of the submodules that train in full when the model has LoRA adapters."""
+        """Return the names of the submodules, such as a classifier head, that are trained in full beside LoRA."""
         return ()
 
     @property
     def private_patterns(self) -> tuple[str, ...]:
-        """Patterns over the names of the tensors that stay with each client, under any `personal:` section."""
+        """The name patterns of tensors that stay on each client, such as FedSA-LoRA's B factors.
+
+        They apply whatever the scenario's `personal:` section says.
+        """
         lora = find_lora(self)
         private = None if lora is None else lora.variant.private
         return () if private is None else (f"*{factor_suffix(private)}",)
 
     @property
     def smallest_side(self) -> int:
-        """The smallest image side that a convolutional model accepts."""
+        """The smallest image height and width that a convolutional model accepts."""
         return 1
 
     @abstractmethod
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the module, which maps (B, *input_shape) to (B, num_outputs). `start` gives its initial weights.
+        """Build the PyTorch module, which maps inputs (batch, *input_shape) to outputs (batch, num_outputs).
+
+        Its initial weights come from `create_initial_parameters`.
 
         Raises
         ------
@@ -98,46 +114,51 @@ class Model(ABC):
 
     @abstractmethod
     def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters | None:
-        """Return the initial parameters (d,) for (seed, numbers), or None to use the module's own values.
+        """Return the model's initial parameters as a flat vector, or None to keep the module's own initialization.
 
-        In gossip with independent initialization, `numbers` holds the node. `own` (d,) holds the module's own values if
-        `keeps_values` is true.
+        Parameters
+        ----------
+        layout : the names and shapes of the parameters.
+        seed : the run's seed.
+        numbers : further keys of the random draw. In gossip with independent initialization, this is the client.
+        own : the module's own initial parameters as a flat vector, if `uses_module_initialization` is true.
         """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Network(Model):
-    """A neural network. Its initial weights are drawn at random, taken from the module, or loaded from a file."""
+    """The base class of neural network configs, whose option `init` says how the weights are initialized."""
 
     init: Init | Weights = "glorot"
-    """The initial weights. glorot (also called xavier), kaiming and caffe_xavier draw the weights and set the biases to
-    zero. torch applies PyTorch's default for linear layers to every layer. kaiming_hidden is kaiming with torch for
-    the last layer. module keeps the module's own seeded initialization. `{file: w.safetensors}` loads a file."""
+    """How the weights are initialized. `glorot` (also called `xavier`), `kaiming` and `caffe_xavier` draw the weights
+    and set the biases to zero. `torch` applies PyTorch's default for linear layers to every layer. `kaiming_hidden` is
+    `kaiming`, but with `torch` for the last layer. `module` keeps the module's own seeded initialization. `{file:
+    w.safetensors}` loads a file."""
     save: Literal["all", "trainable"] = field(default="all", metadata=LATER)
-    """What params.npz holds: the whole `state_dict`, or only the trainable parameters and the aggregated buffers. A
-    custom module that has a parameter `save` or `**kwargs` receives this key instead."""
+    """What the saved model (params.npz) holds: the whole `state_dict`, or only the trainable parameters and the
+    aggregated buffers. A custom module that has a parameter `save` or `**kwargs` receives this key instead."""
 
     @property
     def saves_frozen_tensors(self) -> bool:
-        """Whether params.npz also holds the tensors that training does not change."""
+        """Whether the saved model (params.npz) also holds the frozen tensors, which training does not change."""
         return self.save == "all" or any(option.name == "save" for option in getattr(self, "passed", ()))
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the module's own initial weights are used."""
+        """Whether the weights that the module creates for itself are used, instead of being drawn by fedsim."""
         return self.brought or self.init == "module" or self.start_file is not None
 
     @property
     def start_file(self) -> Weights | None:
-        """The file with the initial weights, or None."""
+        """The file from which the model's initial weights are loaded, or None if there is none."""
         return self.init if isinstance(self.init, Weights) else None
 
     def with_files(self, folder: str) -> Network:
-        """Return the config with the content of its init file, if it has one."""
+        """Return a copy of the config that holds the content of its file of initial weights, if it has one."""
         return self if self.start_file is None else replace(self, init=self.start_file.read(folder))
 
     def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters | None:
-        """Draw the initial parameters (d,) as `init` says, or return None to use the module's own values."""
+        """Draw the initial parameters as a flat vector with the scheme `init`, or return None to keep the module's."""
         if isinstance(self.init, Weights) or self.init == "module":
             return None
         return draw_initial_parameters(self.init, layout, seed, *numbers, own=own)
@@ -148,12 +169,13 @@ class OwnModule(Network):
     """A custom model: any `nn.Module`, which may have buffers, frozen parameters and dropout."""
 
     init: Init | Weights = "module"
-    """The initial weights. module keeps the module's own seeded initialization. glorot, xavier, torch, kaiming,
-    kaiming_hidden and caffe_xavier draw all trainable parameters again. `{file: w.safetensors}` loads a file."""
+    """How the weights are initialized. `module` keeps the module's own seeded initialization. `glorot`, `xavier`,
+    `torch`, `kaiming`, `kaiming_hidden` and `caffe_xavier` draw all trainable parameters again. `{file: w.safetensors}`
+    loads a file."""
     buffers: BufferMode = "average"
-    """How to treat running statistics and other buffers. average takes the mean over the participants, with the
-    objective weights. local keeps each client's own buffers, as in FedBN (Li et al. 2021). frozen keeps the initial
-    values."""
+    """How to treat BatchNorm statistics and other buffers. `average` takes the mean over the participants, with the
+    clients' weights in the objective. `local` keeps each client's own buffers, as in FedBN (Li et al. 2021). `frozen`
+    keeps the initial values."""
     lora: Lora | None = field(default=None, metadata=LATER)
     """Freeze the module and train low-rank adapters on its linear layers. A module that has a parameter `lora` or
     `**kwargs` receives this key instead."""
@@ -161,5 +183,5 @@ class OwnModule(Network):
 
     @property
     def buffer_mode(self) -> BufferMode:
-        """How buffers are aggregated."""
+        """How the module's buffers, such as BatchNorm statistics, are treated: `average`, `local` or `frozen`."""
         return self.buffers

@@ -1,4 +1,4 @@
-"""A recurrent network for text."""
+"""The model `embedding-gru`: a recurrent network for text."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ class EmbeddingGru(SequenceModel):
     """A token embedding, one GRU layer and a linear output layer, for next-token prediction.
 
     Cho et al., "Learning phrase representations using RNN encoder-decoder", EMNLP 2014, eq. 5 to 8. As in PyTorch, the
-    reset gate is applied after the matrix product. Starting from h = 0: r, z = s(W x + U h), n = tanh(W_n x + r (U_n
-    h)), h <- (1 - z) n + z h.
+    reset gate is applied after the matrix product. The hidden state h starts at 0. For each embedded token x, the
+    gates are r, z = sigmoid(W x + U h), the candidate is n = tanh(W_n x + r (U_n h)), and h <- (1 - z) n + z h.
     """
 
     name: Literal["embedding-gru"] = "embedding-gru"
@@ -28,12 +28,12 @@ class EmbeddingGru(SequenceModel):
     """The number of units in the recurrent layer."""
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the network: tokens (B, T) -> logits (B, T, K), or (B, K) after the last token."""
+        """Build the network, which maps token ids (batch, length) to logits for every token, or for the last one."""
         import torch
         from torch import nn
 
         self.length(input_shape)
-        vocabulary, width, hidden, last = self.vocabulary or num_outputs, self.embedding, self.hidden, self.outputs
+        vocabulary, width, hidden, outputs = self.vocabulary or num_outputs, self.embedding, self.hidden, self.outputs
 
         class GruModule(nn.Module):
             def __init__(self) -> None:
@@ -49,14 +49,14 @@ class EmbeddingGru(SequenceModel):
                 projected = self.inputs(self.embedding(x))  # (B, T, 3H): all steps in one product
                 h = torch.zeros((len(x), hidden), dtype=projected.dtype, device=projected.device)
                 steps = []
-                for now in projected.unbind(1):
-                    before = self.state(h)  # (B, 3H)
-                    gates = (now[:, : 2 * hidden] + before[:, : 2 * hidden]).sigmoid()
+                for from_input in projected.unbind(1):
+                    from_state = self.state(h)  # (B, 3H)
+                    gates = (from_input[:, : 2 * hidden] + from_state[:, : 2 * hidden]).sigmoid()
                     reset, keep = gates[:, :hidden], gates[:, hidden:]
-                    new = (now[:, 2 * hidden :] + reset * before[:, 2 * hidden :]).tanh()
+                    new = (from_input[:, 2 * hidden :] + reset * from_state[:, 2 * hidden :]).tanh()
                     h = new + keep * (h - new)  # (1 - z) n + z h
                     steps.append(h)
-                logits: Tensor = self.output(h if last == "last" else torch.stack(steps, 1))
+                logits: Tensor = self.output(h if outputs == "last" else torch.stack(steps, 1))
                 return logits
 
         return GruModule()

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class HuggingFace(OwnModule):
     """A pretrained model of the transformers library, with its own tokenizer or image processor.
 
-    It needs the extra `huggingface`. The content of the model's files is part of the run's identity. See
+    It needs the extra `huggingface`. The content of the model's files is part of the scenario hash. See
     [Fine-tuning](how-to/fine-tuning.md).
     """
 
@@ -31,7 +31,8 @@ class HuggingFace(OwnModule):
     path: Annotated[str, MinLen(1)]
     """A model name on the Hugging Face hub, such as distilbert/distilgpt2, or a folder written by `save_pretrained`."""
     head: Literal["sequence_classification", "causal_lm", "image_classification"]
-    """The task. A classification head gets one output per class, or one output for regression."""
+    """The task for which the model is loaded. A classification head gets one output per class, or one output for
+    regression."""
     revision: Annotated[str, MinLen(1)] | None = None
     """The branch, tag or commit of a model on the hub. The default is the main branch."""
     lora: Lora | None = None
@@ -39,23 +40,24 @@ class HuggingFace(OwnModule):
     train: Literal["all", "head"] | None = None
     """Without `lora`, whether the whole model trains (the default) or only its head."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
-    """The number format of the frozen weights; auto is that of the model's files. Trainable weights are float32."""
+    """The dtype of the frozen weights. `auto` keeps the dtype of the model's files. Trainable weights are float32."""
     chat_template: bool = True
     """Format a prompt and its response with the tokenizer's chat template, if it has one."""
     trust_remote_code: bool = False
     """Run the Python code that comes with the model. Set it only for code that you have read, and set `revision`."""
     save: Literal["trainable", "all"] = "trainable"
-    """What params.npz holds: the tensors that train, or the whole `state_dict` with the frozen base."""
+    """What the saved model (params.npz) holds: only the trainable tensors, or the whole `state_dict` with the frozen
+    pretrained weights."""
     snapshot: Snapshot | None = field(default=None, repr=False, metadata={"internal": True})
 
     trained_by: ClassVar[Literal["sequential"]] = "sequential"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a missing library and for options that do not fit together."""
+        """Yield (scenario key, error message) pairs if transformers is missing, or options conflict."""
         if find_spec("transformers") is None:
             yield "name", "huggingface needs the package transformers; run pip install 'fedsim-lab[huggingface]'"
         if self.lora is not None and self.train is not None:
-            yield "train", "with `lora`, the adapters and the head train; remove `train`, or use `lora.train`"
+            yield "train", "cannot be combined with `lora`; remove `train`, or list modules in `lora.train`"
         if self.dtype not in ("auto", "float32") and self.needs_float32:
             yield (
                 "dtype",
@@ -63,7 +65,7 @@ class HuggingFace(OwnModule):
             )
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if `path` is a folder without a model. A name on the hub is not looked up."""
+        """Yield a (scenario key, error message) pair if `path` is a local folder that holds no model."""
         if is_folder_path(self.path, folder):
             yield from (("path", problem) for problem in check_model_folder(place_of(self.path, folder)))
             if self.revision is not None:
@@ -71,13 +73,13 @@ class HuggingFace(OwnModule):
 
     @property
     def needs_float32(self) -> bool:
-        """Whether layers inside the pretrained model train. They must be float32, like the layers around them."""
+        """Whether the model must be loaded in float32, because some of its pretrained layers are trained."""
         if self.lora is not None:
             return bool(self.lora.train)
         return self.train != "head" or self.head == "causal_lm"  # This head is usually tied to the embedding.
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
-        """Return the model's files by role, so that their content is hashed. This downloads a model from the hub."""
+        """Return the model's files, so that the scenario hash covers their content. A hub model is downloaded first."""
         snapshot = self.locate(folder)
         if snapshot.commit is None:
             return {"path": {f"model{TREE}": snapshot.folder}}
@@ -93,22 +95,22 @@ class HuggingFace(OwnModule):
         known = self.snapshot
         if known is not None and (known.commit is None or known.is_complete()):
             return known
-        # A host on another machine downloads the commit that the driver found.
+        # A worker on another machine downloads the commit that the main process found.
         revision = self.revision if known is None else known.commit
         return find_snapshot(self.path, folder, revision, with_code=self.trust_remote_code)
 
     def with_files(self, folder: str) -> HuggingFace:
-        """Return the config with the location of its files, so that all hosts load the same ones."""
+        """Return a copy of the config with the location of the model's files, so that all workers load the same."""
         return replace(self, init=super().with_files(folder).init, snapshot=self.locate(folder))
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Load the model: tokens (B, T) -> logits (B, C) or (B, T, V); images (B, c, h, w) -> logits (B, C)."""
+        """Load the pretrained model, which maps token ids or images to logits per example or per token."""
         from fedsim.models.pretrained.loading import load_model
 
         return load_model(self, num_outputs)
 
     def find_head(self, module: nn.Module) -> tuple[str, ...]:
-        """Return the names of the layers that are not part of the pretrained base."""
+        """Return the names of the task head's layers, which are not part of the pretrained base model."""
         from fedsim.models.pretrained.loading import HEAD
 
         names: tuple[str, ...] = getattr(module, HEAD)

@@ -6,7 +6,7 @@ from fedsim.core import ScenarioError
 
 
 def require_image_shape(model: str, input_shape: tuple[int, ...], smallest: int) -> tuple[int, int, int]:
-    """Return (channels, height, width), after checking that both sides are at least `smallest`.
+    """Check that examples are images of at least `smallest` pixels per side, and return (channels, height, width).
 
     Raises
     ------

@@ -1,4 +1,4 @@
-"""LeNet-5."""
+"""The model `lenet`: the convolutional network LeNet-5."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ class LeNet(Network):
 
     @property
     def smallest_side(self) -> int:
-        """The smallest image side that survives two 5x5 convolutions and two poolings."""
+        """The smallest image height and width that is large enough for two 5x5 convolutions and two poolings."""
         return 12 if self.padded else 16
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the network: (B, channels, H, W) -> logits (B, C)."""
+        """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes)."""
         from torch import nn
 
         from fedsim.models.modules.pooling import pool_and_relu

@@ -1,4 +1,4 @@
-"""Logistic regression."""
+"""The model `linear`: multinomial logistic regression."""
 
 from __future__ import annotations
 
@@ -20,5 +20,5 @@ class Linear(Network):
     trained_by: ClassVar[Literal["stack"]] = "stack"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return one linear layer: (B, *input_shape) -> logits (B, C)."""
+        """Build a single linear layer, which maps flattened examples to logits (batch, classes)."""
         return build_mlp(input_shape, [], num_outputs)

@@ -1,4 +1,4 @@
-"""Linear regression."""
+"""The model `linear-regression`: a single linear layer that predicts real numbers."""
 
 from __future__ import annotations
 
@@ -20,5 +20,5 @@ class LinearRegression(Network):
     trained_by: ClassVar[Literal["stack"]] = "stack"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return one linear layer: (B, *input_shape) -> numbers (B, K)."""
+        """Build a single linear layer, which maps flattened examples to predictions (batch, outputs)."""
         return build_mlp(input_shape, [], num_outputs)

@@ -1,4 +1,4 @@
-"""Fully connected layers."""
+"""The model `mlp`: a multilayer perceptron."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Mlp(Network):
-    """Fully connected layers with ReLU between them, on the flattened example."""
+    """A multilayer perceptron: fully connected layers with ReLU between them, applied to the flattened example."""
 
     name: Literal["mlp"] = "mlp"
     hidden: tuple[Width, ...] = (64,)
@@ -24,19 +24,19 @@ class Mlp(Network):
     trained_by: ClassVar[Literal["stack"]] = "stack"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the layers: (B, *input_shape) -> logits (B, C)."""
+        """Build the multilayer perceptron, which maps a batch of examples to logits (batch, classes)."""
         return build_mlp(input_shape, self.hidden, num_outputs)
 
 
 def build_mlp(input_shape: tuple[int, ...], hidden: Sequence[int], num_outputs: int) -> nn.Module:
-    """Return linear layers with ReLU between them, on the flattened example: (B, *input_shape) -> logits (B, C)."""
+    """Build a multilayer perceptron with ReLU, which maps flattened examples to outputs (batch, num_outputs)."""
     from torch import nn
 
-    class Layered(nn.Module):
+    class MlpModule(nn.Module):
         def __init__(self) -> None:
             super().__init__()
             widths = [prod(input_shape), *hidden, num_outputs]
-            self.layers = nn.ModuleList(nn.Linear(inside, outside) for inside, outside in pairwise(widths))
+            self.layers = nn.ModuleList(nn.Linear(inputs, outputs) for inputs, outputs in pairwise(widths))
 
         def forward(self, x: Tensor) -> Tensor:
             h = x.flatten(1)
@@ -44,4 +44,4 @@ def build_mlp(input_shape: tuple[int, ...], hidden: Sequence[int], num_outputs: 
                 h = layer(h.relu() if depth else h)
             return h
 
-    return Layered()
+    return MlpModule()

@@ -1,4 +1,4 @@
-"""Fully connected layers with dropout."""
+"""The model `mlp_dropout`: a multilayer perceptron with dropout."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class MlpDropout(Network):
     brought: ClassVar[bool] = True
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the layers: (B, *input_shape) -> logits (B, C)."""
+        """Build the multilayer perceptron, which maps a batch of examples to logits (batch, classes)."""
         from torch import nn
 
         widths = [prod(input_shape), *self.hidden]

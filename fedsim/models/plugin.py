@@ -28,12 +28,13 @@ if TYPE_CHECKING:
 SHAPES = ("input_shape", "num_classes", "num_outputs")
 """The arguments that fedsim supplies to a custom model."""
 YIELDED = ("lora", "save")
-"""The keys of `model:` that go to the module instead of fedsim if its signature accepts them."""
+"""The keys under `model` that are passed to a custom module, instead of being used by fedsim, if the module's signature
+accepts them."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _KeywordModule(OwnModule):
-    """A custom model that takes `**kwargs`, and so receives the `YIELDED` keys itself.
+class _ModelWithKwargs(OwnModule):
+    """The config of a custom model that takes `**kwargs`, and so receives the keys `lora` and `save` itself.
 
     fedsim's defaults for these keys must not be saved, because the module would receive them on resume.
     """
@@ -46,9 +47,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     """Build the config class for `model: {name: ...}` from a user's callable or module."""
     if not callable(plugin_ref.target):
         raise build_mismatch_error(extension_point, plugin_ref)
-    ready = _is_module(plugin_ref.target)
-    options, named = (
-        ((), frozenset[str]()) if ready else read_plugin_options(extension_point, plugin_ref, without=SHAPES)
+    is_instance = _is_module(plugin_ref.target)
+    options, argument_names = (
+        ((), frozenset[str]()) if is_instance else read_plugin_options(extension_point, plugin_ref, without=SHAPES)
     )
 
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
@@ -56,7 +57,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
         from fedsim.models.modules.sharing import find_shared_memory
 
-        if ready:
+        if is_instance:
             if groups := find_shared_memory(plugin_ref.target):
                 raise PluginError(
                     f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory, and a copy of the "
@@ -66,7 +67,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             return copy
         shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
         with running_user_code(str(plugin_ref.text)):
-            built = plugin_ref.target(**{name: shapes[name] for name in named}, **self.options())
+            built = plugin_ref.target(**{name: shapes[name] for name in argument_names}, **self.options())
         if not isinstance(built, nn.Module):
             raise PluginError(
                 f"{plugin_ref.text}: {plugin_ref.location}: must return a torch.nn.Module, got {type(built).__name__}"
@@ -75,14 +76,14 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     # A module with `**kwargs` received these keys before fedsim had them, and still does.
     options = tuple(replace(option, loose=False) if option.name in YIELDED else option for option in options)
-    base = _KeywordModule if not ready and takes_any_keyword(plugin_ref.target) else OwnModule
+    base = _ModelWithKwargs if not is_instance and takes_any_keyword(plugin_ref.target) else OwnModule
     return build_plugin_config(
         extension_point, plugin_ref, "name", base, options=options, methods={"module": module}, yields=YIELDED
     )
 
 
 def _is_module(target: Any) -> bool:
-    """Return whether a target is a module instance. Each run trains a copy, which starts from the current values."""
+    """Return whether a plugin is an instance of `nn.Module`, as opposed to a class or a function that builds one."""
     # Compare by name, because torch may not be imported yet.
     return any(cls.__module__ == "torch.nn.modules.module" for cls in type(target).__mro__)
 
@@ -90,4 +91,4 @@ def _is_module(target: Any) -> bool:
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.models", "a model: a class or function that returns a torch.nn.Module", build_config_class
 )
-"""The extension point for `model: {name: ...}`."""
+"""Describes how fedsim loads a custom model that is named in `model.name`."""

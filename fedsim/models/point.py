@@ -1,4 +1,4 @@
-"""The model of the quadratic dataset: one vector."""
+"""The model `point`: a single vector of parameters, which is optimized on the dataset `quadratic`."""
 
 from __future__ import annotations
 
@@ -20,26 +20,27 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Point(Model):
-    """A single vector that starts at `init`. It is the model for `dataset: quadratic`."""
+    """A model that is only a vector of parameters, starting at `init`. Use it with `dataset: quadratic`."""
 
     name: Literal["point"] = "point"
     init: Annotated[tuple[float, ...] | tuple[tuple[float, ...], ...], MinLen(1)]
-    """The starting point, as a list of d numbers. For gossip, it may be one such list per node."""
+    """The initial vector, as a list of numbers. For gossip (decentralized training), it may be one such list per
+    client."""
     trained_by: ClassVar[Literal["quadratic"]] = "quadratic"
 
     @property
     def starts(self) -> tuple[tuple[float, ...], ...]:
-        """Return the starting points: a single one, or one per node."""
+        """The initial vectors in `init`: a single one, or one per client in gossip training."""
         rows = tuple(tuple(entry) for entry in self.init if not isinstance(entry, int | float))
         return rows or (tuple(entry for entry in self.init if isinstance(entry, int | float)),)
 
     @property
     def per_node(self) -> bool:
-        """Return whether `init` gives one start per node."""
+        """Whether `init` gives a separate initial vector to each client, which only gossip training allows."""
         return not isinstance(self.init[0], int | float)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for starting points that differ in length or are not finite."""
+        """Yield (scenario key, error message) pairs for initial vectors that differ in length or are not finite."""
         lengths = sorted({len(start) for start in self.starts})
         if lengths[0] == 0 or len(lengths) > 1:
             yield "init", f"every starting point needs the same number of coordinates, at least one; got {lengths}"
@@ -47,7 +48,7 @@ class Point(Model):
             yield "init", "must be finite numbers"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return a module with one parameter `point` (d,), which maps centers (B, d) to squared distances (B,)."""
+        """Build a module with one vector parameter, which returns its squared distance to each center in a batch."""
         import torch
         from torch import nn
 
@@ -69,7 +70,7 @@ class Point(Model):
         return PointModule()
 
     def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters:
-        """Return the starting point (d,). If each node has its own, `numbers` holds the node.
+        """Return the initial vector from `init`. If each gossip client has its own, `numbers[0]` selects the client.
 
         Raises
         ------

@@ -31,12 +31,12 @@ class ResNet18(Network):
     convolves: ClassVar[bool] = True
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each invalid option."""
+        """Yield a (scenario key, error message) pair for each invalid option."""
         if 64 % self.groups:
             yield "groups", f"must divide 64 (1, 2, 4, 8, 16, 32 or 64), got {self.groups}"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the network: (B, channels, H, W) -> logits (B, C).
+        """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).
 
         As is usual for CIFAR, a 3x3 convolution without pooling comes before the four residual stages.
         """
@@ -46,17 +46,17 @@ class ResNet18(Network):
         channels, _, _ = require_image_shape(self.name, input_shape, self.smallest_side)
 
         class Block(nn.Module):
-            # Two 3x3 convolutions and a shortcut: (B, inside, H, W) -> (B, outside, H/stride, W/stride).
-            def __init__(self, inside: int, outside: int, stride: int) -> None:
+            # Two 3x3 convolutions and a shortcut. The stride divides the height and the width.
+            def __init__(self, in_channels: int, out_channels: int, stride: int) -> None:
                 super().__init__()
-                self.conv1 = nn.Conv2d(inside, outside, 3, stride, padding=1, bias=False)
-                self.norm1 = nn.GroupNorm(groups, outside)
-                self.conv2 = nn.Conv2d(outside, outside, 3, padding=1, bias=False)
-                self.norm2 = nn.GroupNorm(groups, outside)
+                self.conv1 = nn.Conv2d(in_channels, out_channels, 3, stride, padding=1, bias=False)
+                self.norm1 = nn.GroupNorm(groups, out_channels)
+                self.conv2 = nn.Conv2d(out_channels, out_channels, 3, padding=1, bias=False)
+                self.norm2 = nn.GroupNorm(groups, out_channels)
                 self.shortcut: nn.Module = nn.Identity()
-                if stride != 1 or inside != outside:
+                if stride != 1 or in_channels != out_channels:
                     self.shortcut = nn.Sequential(
-                        nn.Conv2d(inside, outside, 1, stride, bias=False), nn.GroupNorm(groups, outside)
+                        nn.Conv2d(in_channels, out_channels, 1, stride, bias=False), nn.GroupNorm(groups, out_channels)
                     )
 
             def forward(self, x: Tensor) -> Tensor:

@@ -17,18 +17,18 @@ class SequenceModel(Network):
     vocabulary: Width | None = None
     """The vocabulary size. The default is the number of outputs, which suits next-token prediction."""
     outputs: Literal["all", "last"] = "all"
-    """all gives an output for every token, for next-token prediction. last gives one output for the whole sequence, for
-    classification."""
+    """Which positions have an output. `all` gives one for every token, for next-token prediction. `last` gives one for
+    the whole sequence, for classification."""
 
     def length(self, input_shape: tuple[int, ...]) -> int:
-        """Return the sequence length T.
+        """Check that each example is a sequence of token ids, and return the sequence length.
 
         Raises
         ------
-        ScenarioError : the examples do not have the shape (T,).
+        ScenarioError : the examples are not one-dimensional.
         """
         if len(input_shape) != 1:
             raise ScenarioError(
-                f"model.name: {self.name} needs rows of token ids (T,), got examples of shape {input_shape}"
+                f"model.name: {self.name} needs sequences of token ids, got examples of shape {input_shape}"
             )
         return input_shape[0]

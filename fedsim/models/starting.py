@@ -17,12 +17,12 @@ from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.contracts import Parameters
 
 Init = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
-"""The schemes of `draw_initial_parameters`, and `module` for the module's own seeded initialization."""
+"""The names of the weight initialization schemes. `module` keeps the module's own seeded initialization."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Weights:
-    """Initial weights from a file."""
+    """A safetensors file from which a model's initial weights are loaded."""
 
     file: InputPath
     """A safetensors file with the module's `state_dict()`. The names may have the prefixes `module.` and `_orig_mod.`,
@@ -30,7 +30,7 @@ class Weights:
     content: bytes | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
     def read(self, folder: str) -> Weights:
-        """Return a copy that holds the file's content, which the driver sends to the hosts."""
+        """Read the weights file, and return a copy of this config with its content, which is sent to the workers."""
         try:
             return replace(self, content=place_of(self.file, folder).read_bytes())
         except OSError as error:
@@ -40,7 +40,9 @@ class Weights:
 def draw_initial_parameters(
     law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None
 ) -> Parameters:
-    """Draw the initial parameters (d,) from (seed, numbers). In gossip, `numbers` holds the node.
+    """Draw a model's initial parameters from the seed with an initialization scheme, and return a flat vector.
+
+    In gossip with independent initialization, `numbers` holds the client's index. The schemes are:
 
     - `glorot`, also called `xavier` (Glorot and Bengio 2010, eq. 16): weights U(-b, b) with
       b = sqrt(6 / (fan_in + fan_out)), biases 0.
@@ -53,8 +55,8 @@ def draw_initial_parameters(
       U(-b, b) with b = sqrt(3 / fan_in), of variance 1 / fan_in, biases 0.
 
     fan_in is the number of inputs of a unit, and fan_out is the number of units times the kernel size. A tensor with
-    fewer than two axes that is not a bias, such as the scale of a normalization layer, keeps its value in `own` (d,).
-    Without `own` it is set to 1.
+    fewer than two axes that is not a bias, such as the scale of a normalization layer, keeps the module's value if that
+    is given, and is set to 1 otherwise.
     """
     stream = rng.stream(seed, "model", *numbers)
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -64,16 +66,16 @@ def draw_initial_parameters(
     for name, view in layout.views(flat).items():
         layer, dot, role = name.rpartition(".")
         matrix = f"{layer}{dot}{role.replace('bias', 'weight')}"  # A bias uses its weight's scheme and fans.
-        here, weight = last if matrix in matrices[-1:] else hidden, shapes.get(matrix, view.shape)
-        if "bias" in role and (here != "torch" or len(weight) < 2):
+        layer_scheme, weight = last if matrix in matrices[-1:] else hidden, shapes.get(matrix, view.shape)
+        if "bias" in role and (layer_scheme != "torch" or len(weight) < 2):
             view[...] = 0.0
         elif len(weight) < 2:
             continue
-        elif here == "kaiming":
+        elif layer_scheme == "kaiming":
             deviation = np.float32(sqrt(2 / _compute_fan_in_and_out(weight)[0]))
             view[...] = stream.standard_normal(view.shape, dtype=np.float32) * deviation
         else:
-            view[...] = _draw_uniform(stream, _compute_uniform_bound(weight, here), view.shape)
+            view[...] = _draw_uniform(stream, _compute_uniform_bound(weight, layer_scheme), view.shape)
     return flat
 
 
@@ -81,12 +83,12 @@ def _draw_uniform(stream: np.random.Generator, bound: float, shape: tuple[int, .
     return (stream.random(shape, dtype=np.float32) * np.float32(2 * bound)) - np.float32(bound)
 
 
-def _compute_uniform_bound(weight: tuple[int, ...], law: str) -> float:
+def _compute_uniform_bound(weight: tuple[int, ...], scheme: str) -> float:
     """Return the bound b of the distribution U(-b, b) for a weight of shape (out, in, *kernel)."""
     fan_in, fan_out = _compute_fan_in_and_out(weight)
-    if law in ("glorot", "xavier"):
+    if scheme in ("glorot", "xavier"):
         return sqrt(6 / (fan_in + fan_out))
-    return sqrt(3 / fan_in) if law == "caffe_xavier" else 1 / sqrt(fan_in)
+    return sqrt(3 / fan_in) if scheme == "caffe_xavier" else 1 / sqrt(fan_in)
 
 
 def _compute_fan_in_and_out(weight: tuple[int, ...]) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""A small transformer for text."""
+"""The model `transformer-tiny`: a small transformer for text."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ class TransformerTiny(SequenceModel):
     """The number of attention heads; must divide `width`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each invalid option."""
+        """Yield a (scenario key, error message) pair for each invalid option."""
         if self.width % self.heads:
             yield "heads", f"must divide width ({self.width}), got {self.heads}"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the network: tokens (B, T) -> logits (B, T, K), or (B, K) after the last token."""
+        """Build the network, which maps token ids (batch, length) to logits for every token, or for the last one."""
         import torch
         from torch import nn
         from torch.nn.functional import gelu
 
         length, vocabulary = self.length(input_shape), self.vocabulary or num_outputs
-        width, heads, depth, last = self.width, self.heads, self.layers, self.outputs
+        width, heads, depth, outputs = self.width, self.heads, self.layers, self.outputs
 
         class Layer(nn.Module):
             def __init__(self) -> None:
@@ -69,11 +69,11 @@ class TransformerTiny(SequenceModel):
                 self.norm, self.output = nn.LayerNorm(width), nn.Linear(width, num_outputs)
 
             def forward(self, x: Tensor) -> Tensor:
-                places = torch.arange(length, device=x.device)
-                h = self.embedding(x) + self.position(places)
+                positions = torch.arange(length, device=x.device)
+                h = self.embedding(x) + self.position(positions)
                 for layer in self.layers:
-                    h = layer(h, places > places[:, None])  # A token cannot attend to later tokens.
-                logits: Tensor = self.output(self.norm(h[:, -1] if last == "last" else h))
+                    h = layer(h, positions > positions[:, None])  # A token cannot attend to later tokens.
+                logits: Tensor = self.output(self.norm(h[:, -1] if outputs == "last" else h))
                 return logits
 
         return TransformerModule()

@@ -28,7 +28,7 @@ from fedsim.tabular.header import (
 from fedsim.tabular.records import Record, is_blank, json_records, read_worksheets, text_records
 
 DELIMITERS = (",", ";", "\t", "|")
-"""The delimiters that are detected."""
+"""The cell delimiters that the table reader detects automatically."""
 _SEP_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(?=[\r\n])', re.IGNORECASE)
 _TOTAL = re.compile(r"\s*(grand total|totals?|sum):?\s*", re.IGNORECASE)
 _END_OF_CELL = "\x00"
@@ -37,7 +37,7 @@ _CHUNK_CELLS = 1 << 16
 
 @dataclass(frozen=True)
 class Dialect:
-    """The format options that the user gave for a file. None means that the reader detects it."""
+    """The format options that the user gave for a table file. An option that is None is detected automatically."""
 
     encoding: str | None = None
     delimiter: str | None = None
@@ -51,7 +51,7 @@ DETECT = Dialect()
 
 @dataclass(frozen=True)
 class SplitCandidate:
-    """One way to split a file into records: with one delimiter, or from one sheet."""
+    """One possible way to parse a table file into rows: with a certain delimiter, or from a certain Excel sheet."""
 
     records: Callable[[], Iterator[Record]]
     delimiter: str | None = None
@@ -60,13 +60,13 @@ class SplitCandidate:
 
 @dataclass(frozen=True, eq=False)
 class TableCells:
-    """The data rows of a file, as text.
+    """The data rows of a table file, stored column by column as unparsed text.
 
     Attributes
     ----------
     names : the column names; an unnamed column has the name "".
     header_line : the line of the header.
-    lines : (n,) the line on which each row starts.
+    lines : the line on which each row starts.
     delimiter : None for a workbook and for JSON Lines.
     irregular : the number of cells in each row that is shorter or longer than the header. Short rows are padded.
     total_line : the line of a row of totals at the end, which was left out.
@@ -83,23 +83,23 @@ class TableCells:
     """Each column in chunks of joined cells. One Python string per cell would need ten times the memory."""
 
     def get_column(self, index: int) -> list[str]:
-        """Return the cells of a column as they were written."""
+        """Return the cells of a column as text, exactly as they appear in the file."""
         chunks = self._chunks[index]
         return _END_OF_CELL.join(chunks).split(_END_OF_CELL) if chunks else []
 
 
 def matching_columns(names: Sequence[str], name: str) -> list[int]:
-    """Return the columns with this name, or else those whose names differ only in case, spaces, `-` and `_`.
+    """Return the indices of the columns with this name. Without an exact match, case, spaces, `-` and `_` are ignored.
 
     >>> matching_columns(["a", "A", "Start S"], "A"), matching_columns(["a", "A", "Start S"], "start_s")
     ([1], [2])
     """
-    exact = [index for index, one in enumerate(names) if one == name]
-    return exact or [index for index, one in enumerate(names) if one and name_key(one) == name_key(name)]
+    exact = [index for index, column in enumerate(names) if column == name]
+    return exact or [index for index, column in enumerate(names) if column and name_key(column) == name_key(name)]
 
 
 def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCandidate]:
-    """Open a file and return its candidate readings, one per delimiter or sheet, the likeliest first.
+    """Open a table file and return the possible ways to parse it, one per delimiter or sheet, the likeliest first.
 
     Raises
     ------
@@ -117,12 +117,16 @@ def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCa
     suffixes = {suffix.lower() for suffix in path.suffixes}
     if suffixes & {".jsonl", ".ndjson"} or re.match(r'\s*\{\s*"', text):
         return [SplitCandidate(partial(json_records, text, path))]
-    delimiters: Sequence[str] = sorted(DELIMITERS, key=lambda one: one != "\t") if ".tsv" in suffixes else DELIMITERS
+    delimiters: Sequence[str] = (
+        sorted(DELIMITERS, key=lambda delimiter: delimiter != "\t") if ".tsv" in suffixes else DELIMITERS
+    )
     if hint := _SEP_LINE.match(text):
         text, delimiters = text[hint.end() :], [hint[1]]  # The line stays, empty, so that line numbers are right.
     if dialect.delimiter is not None:
         delimiters = [dialect.delimiter]
-    return [SplitCandidate(partial(text_records, text, one, path), delimiter=one) for one in delimiters]
+    return [
+        SplitCandidate(partial(text_records, text, delimiter, path), delimiter=delimiter) for delimiter in delimiters
+    ]
 
 
 def read_cells(
@@ -141,7 +145,7 @@ def read_cells(
     ------
     ReadError : the file cannot be read, has no rows, or has several sheets with the expected columns.
     """
-    found: list[tuple[TableHeader, SplitCandidate, list[Record]]] = []
+    parses: list[tuple[TableHeader, SplitCandidate, list[Record]]] = []
     for candidate in find_split_candidates(path, dialect):
         sample: list[Record] = []
         with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
@@ -150,15 +154,15 @@ def read_cells(
         if header is None:
             next(candidate.records(), None)  # If an error cut the sample short, this raises it.
         else:
-            found.append((header, candidate, sample))
-    if not found:
+            parses.append((header, candidate, sample))
+    if not parses:
         raise ReadError(path, f"is empty; it needs the columns {', '.join(expected)}", 1)
-    sheets = [candidate.sheet for header, candidate, _ in found if header.is_match and candidate.sheet]
+    sheets = [candidate.sheet for header, candidate, _ in parses if header.is_match and candidate.sheet]
     if len(sheets) > 1:
         raise ReadError(path, f"the sheets {', '.join(sheets)} all have the expected columns", option="sheet")
-    header, candidate, sample = max(found, key=lambda one: one[0].score)
+    header, candidate, sample = max(parses, key=lambda parse: parse[0].score)
     if dialect.columns and not header.is_match:
-        header, candidate, sample = max(found, key=lambda one: len(one[2][one[0].start][1]))
+        header, candidate, sample = max(parses, key=lambda parse: len(parse[2][parse[0].start][1]))
         message = f"has {len(sample[header.start][1])} columns, but `columns` lists {len(dialect.columns)} names"
         raise ReadError(path, message, header.line, "columns")
     written = header.names
@@ -167,7 +171,7 @@ def read_cells(
     rows: Iterable[Record] = islice(candidate.records(), header.start, None)
     is_json = candidate.delimiter is None and candidate.sheet is None
     rows = _iterate_data_rows(rows, written, len(header.names), has_comments=not is_json)  # JSON's are already skipped.
-    return _collect(path, header, candidate, rows)
+    return _collect_columns(path, header, candidate, rows)
 
 
 def _has_row_names(sample: Sequence[Record], width: int) -> bool:
@@ -196,7 +200,7 @@ def _repeats_header(cells: list[str], keys: list[str]) -> bool:
     return len(cells) >= len(keys) and all(name_key(cell) == key for cell, key in zip(cells, keys, strict=False))
 
 
-def _collect(path: Path, header: TableHeader, candidate: SplitCandidate, rows: Iterable[Record]) -> TableCells:
+def _collect_columns(path: Path, header: TableHeader, candidate: SplitCandidate, rows: Iterable[Record]) -> TableCells:
     width, named = len(header.names), len(drop_trailing_empty(list(header.names)))
     chunks: list[list[str]] = [[] for _ in range(width)]
     lines, irregular = array("q"), {}
@@ -218,7 +222,7 @@ def _collect(path: Path, header: TableHeader, candidate: SplitCandidate, rows: I
         pending.append(cells)
         lines.append(line)
     total_line = None
-    if len(pending) > 0 and _is_total(pending[-1], pending[:-1]):
+    if len(pending) > 0 and _is_totals_row(pending[-1], pending[:-1]):
         pending.pop()
         total_line = lines.pop()
         irregular.pop(len(lines), None)
@@ -228,8 +232,8 @@ def _collect(path: Path, header: TableHeader, candidate: SplitCandidate, rows: I
     )
 
 
-def _is_total(last: list[str], above: list[list[str]]) -> bool:
-    """Return whether the last row is a word such as "Total", which is new in its column, followed by numbers."""
+def _is_totals_row(last: list[str], above: list[list[str]]) -> bool:
+    """Return whether a table's last row holds totals: a word such as "Total", new in its column, then numbers."""
     filled = [index for index, cell in enumerate(last) if cell.strip()]
     if not filled or not _TOTAL.fullmatch(last[filled[0]]):
         return False

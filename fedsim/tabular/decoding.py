@@ -1,4 +1,4 @@
-"""From a file to text: decompress it and detect its encoding. Both go by the content, not by the file name."""
+"""Read a file as text: decompress it and detect its encoding, based on its content and not on its name."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _UTF8_SEQUENCE = re.compile(rb"[\xc2\xc3][\x80-\xbf]|\xe2[\x80-\x82][\x80-\xbf]"
 """The UTF-8 bytes of an accented Latin letter or of punctuation. They hardly ever occur in cp1252 text."""
 _OTHER_SCRIPT = re.compile(rb"(?<![A-Za-z\x80-\xff])[\x80-\xff]{3,}+(?![A-Za-z])|(?:[\x82\x83][\x40-\xff]){2,}")
 """A word without ASCII letters, or kana in Shift JIS."""
-_DAMAGED = (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
+_DAMAGED_FILE_ERRORS = (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
 _SAMPLE_BYTES = 1 << 20
 
 
@@ -41,12 +41,12 @@ def read_bytes(path: Path) -> bytes:
         content = _decompress(path.read_bytes())
         if content[257:265] in (b"ustar\x0000", b"ustar  \x00"):
             with tarfile.open(fileobj=io.BytesIO(content)) as tar:
-                member = tar.extractfile(_get_only_member(path, [one.name for one in tar if one.isfile()]))
+                member = tar.extractfile(_get_only_member(path, [entry.name for entry in tar if entry.isfile()]))
                 return member.read() if member else b""
         if content.startswith(b"PK\x03\x04") and not is_workbook(content):
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 return archive.read(_get_only_member(path, [name for name in archive.namelist() if name[-1:] != "/"]))
-    except (*_DAMAGED, tarfile.TarError) as error:
+    except (*_DAMAGED_FILE_ERRORS, tarfile.TarError) as error:
         raise ReadError(path, f"cannot be read: {getattr(error, 'strerror', None) or error}") from None
     return content
 
@@ -78,7 +78,7 @@ def _get_only_member(path: Path, names: list[str]) -> str:
 
 
 def decode(content: bytes, path: Path, encoding: str | None = None) -> str:
-    r"""Return the content as text, without a byte order mark.
+    """Decode a file's bytes to text, and remove any byte order mark.
 
     Without `encoding`, the content may be UTF-8, UTF-16, UTF-32 with a byte order mark, or cp1252.
 
@@ -91,7 +91,7 @@ def decode(content: bytes, path: Path, encoding: str | None = None) -> str:
     """
     if content.startswith(b"\xd0\xcf\x11\xe0"):
         raise ReadError(path, "is an old or encrypted Excel file; save it as .xlsx without a password, or as CSV")
-    name = encoding or _unicode_encoding(content)
+    name = encoding or _detect_unicode_encoding(content)
     try:
         text = content.decode(name or "utf-8")
     except UnicodeDecodeError as error:
@@ -111,8 +111,8 @@ def is_text_encoding(name: str) -> bool:
     return True
 
 
-def _unicode_encoding(content: bytes) -> str | None:
-    """Return the encoding that a byte order mark or the zero bytes of UTF-16 show, or None."""
+def _detect_unicode_encoding(content: bytes) -> str | None:
+    """Detect a Unicode encoding from a byte order mark or from the zero bytes of UTF-16. Return None if unknown."""
     for mark, name in _BYTE_ORDER_MARKS:
         if content.startswith(mark):
             return name
@@ -128,7 +128,7 @@ def _decode_cp1252(content: bytes, path: Path, line: int) -> str:
     if b"\x00" in content[:_SAMPLE_BYTES]:
         raise ReadError(path, "is not a text file")
     if _UTF8_SEQUENCE.search(content):
-        message = "is not valid UTF-8 here, and seems to mix encodings; save the file as UTF-8"
+        message = "is not valid UTF-8 in this line, and seems to mix encodings; save the file as UTF-8"
         raise ReadError(path, message, line, "encoding")
     try:
         text = content.decode("cp1252")

@@ -1,4 +1,4 @@
-"""The error of the tabular reader."""
+"""The errors that are raised when a table file cannot be read."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 from fedsim.core import Problem, ScenarioError
 
 MAX_REPORTED = 20
-"""The number of wrong lines that an error lists."""
+"""The maximum number of invalid lines that an error message lists."""
 
 
 class ReadError(ScenarioError):
-    """A file cannot be read. `option` names the setting that resolves the problem, if there is one."""
+    """A table file cannot be read. `option` names the setting that resolves the problem, if there is one."""
 
     def __init__(self, path: Path, message: str, line: int = 0, option: str | None = None) -> None:
         super().__init__([Problem(str(path), line, 1 if line else 0, "", message)])
@@ -22,7 +22,7 @@ class ReadError(ScenarioError):
 
 
 def raise_problems(path: Path, problems: list[Problem]) -> None:
-    """Raise a ScenarioError with the first problems in the order of their lines. Do nothing if there are none."""
+    """Raise a ScenarioError that lists the first problems in a file, sorted by line. Do nothing if there are none."""
     if not problems:
         return
     ordered = sorted(problems, key=lambda problem: (problem.line, problem.column))

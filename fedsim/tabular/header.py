@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from fedsim.tabular.records import Record, is_blank
 
 SAMPLE_ROWS = 200
-"""The header must be among this many first rows."""
+"""The number of rows at the top of a table file that are searched for the header."""
 _FRACTION = re.compile(r"\s*[-+]?[0-9]*[.,][0-9]+\s*")
 
 
 @dataclass(frozen=True)
 class TableHeader:
-    """Where a table starts, for one candidate delimiter or sheet.
+    """The position and the column names of a table's header, for one candidate delimiter or Excel sheet.
 
     Attributes
     ----------
@@ -40,7 +40,7 @@ class TableHeader:
 
     @property
     def score(self) -> tuple[bool, bool, float]:
-        """The sort key by which the best delimiter or sheet is chosen."""
+        """How plausible this header is, as a sort key. The delimiter or sheet with the highest score is used."""
         return self.is_match, len(self.names) > 1, self.regularity
 
 
@@ -54,7 +54,7 @@ def normalize_text(text: str) -> str:
 
 
 def name_key(name: str) -> str:
-    """Return a column name without case, spaces, hyphens and underscores, and without the `# ` that NumPy writes.
+    """Normalize a column name for comparison: remove case, spaces, hyphens, underscores and NumPy's leading `# `.
 
     >>> name_key(" Start S"), name_key("start_s")
     ('starts', 'starts')
@@ -63,7 +63,7 @@ def name_key(name: str) -> str:
 
 
 def drop_trailing_empty(cells: list[str]) -> list[str]:
-    """Return the cells without the empty ones at the end."""
+    """Return a row's cells without the empty ones at the end."""
     end = len(cells)
     while end and not cells[end - 1].strip():
         end -= 1
@@ -71,7 +71,7 @@ def drop_trailing_empty(cells: list[str]) -> list[str]:
 
 
 def is_comment(cells: list[str], width: int) -> bool:
-    """Return whether a row is a comment. A data row may start with `#` too, as in `#ff0000,3`, but it fills the table.
+    """Return whether a table row is a `#` comment. A row such as `#ff0000,3` that fills all columns is data.
 
     >>> is_comment(["# from 2024", ""], 2), is_comment(["#ff0000", "3"], 2), is_comment(["# one", " two"], 2)
     (True, False, True)
@@ -84,20 +84,23 @@ def is_comment(cells: list[str], width: int) -> bool:
 
 
 def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeader | None:
-    """Return the first row that has the expected names, or else the likeliest header. Return None if all are blank."""
-    rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
+    """Find a table's header: the first row with the `expected` column names, or else the likeliest row.
+
+    Return None if all rows are blank.
+    """
+    rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
     wanted = {name_key(name) for name in expected}
-    for place, cells in rows:
+    for index, cells in rows:
         if (
             wanted <= set(map(name_key, cells))
             and _count_filled_cells(cells) > 1
-            and _is_preamble(sample[:place], cells)
+            and _is_preamble(sample[:index], cells)
         ):
-            found = _build_header(sample, place, cells, is_match=True)
-            if found.regularity or not cells[0].startswith("#"):
-                return found
+            header = _build_header(sample, index, cells, is_match=True)
+            if header.regularity or not cells[0].startswith("#"):
+                return header
     width = Counter(len(cells) for _, cells in rows).most_common(1)[0][0]
     full = (
         row
@@ -108,8 +111,8 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
 
 
 def build_given_header(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
-    """Return the header of a file whose column names are given. Rows with a single cell at its top are titles."""
-    rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
+    """Build the header of a table file that has none, from the user's column names. Title rows are skipped."""
+    rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
     data = (row for row in rows if _count_filled_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
@@ -118,14 +121,14 @@ def build_given_header(sample: Sequence[Record], names: Sequence[str]) -> TableH
     return TableHeader(start, sample[start][0], tuple(names), is_match, _measure_regularity(sample[start:], len(names)))
 
 
-def _build_header(sample: Sequence[Record], place: int, cells: list[str], *, is_match: bool) -> TableHeader:
+def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_match: bool) -> TableHeader:
     names = tuple(map(normalize_text, cells))
     return TableHeader(
-        place + 1,
-        sample[place][0],
+        index + 1,
+        sample[index][0],
         names,
         is_match,
-        _measure_regularity(sample[place + 1 :], len(drop_trailing_empty(cells))),
+        _measure_regularity(sample[index + 1 :], len(drop_trailing_empty(cells))),
     )
 
 

@@ -22,10 +22,10 @@ Vector = npt.NDArray[np.float64]
 Mask = npt.NDArray[np.bool_]
 
 MISSING = frozenset({"", "?", "na", "n/a", "nan", "-nan", "null", "none", "#n/a", "#na", "<na>"})
-"""The cells, in lower case, that mean a missing value in a column of numbers."""
+"""The cell texts, in lower case, that mean a missing value in a column of numbers."""
 
 _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}
-"""The decimal mark and the thousands separator."""
+"""The decimal mark and the thousands separator of each number format."""
 _PATTERNS = {
     name: re.compile(
         rf"[-+]?(?:(?:(?:[0-9]+|[1-9][0-9]{{0,2}}([{group} '’])[0-9]{{3}}(?:\1[0-9]{{3}})*)"
@@ -39,12 +39,12 @@ _AMBIGUOUS = re.compile(r"\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*")
 
 @dataclass(frozen=True)
 class NumericColumn:
-    """A column read as numbers.
+    """A table column that has been parsed as numbers.
 
     Attributes
     ----------
-    values : (n,) the numbers; NaN where a cell is missing or is text.
-    is_text : (n,) the cells that are neither a number nor a missing value.
+    values : the numbers; NaN where a cell is missing or is text.
+    is_text : a mask of the cells that are neither a number nor a missing value.
     mark : the decimal mark that was used.
     """
 
@@ -54,13 +54,16 @@ class NumericColumn:
 
 
 def normalize_number(cell: str, mark: DecimalMark) -> str | None:
-    """Return a cell in the form that `float` reads: "nan" for a missing value, and None for text.
+    """Rewrite a cell's number so that `float` can parse it. Return "nan" for a missing value, and None for text.
 
     >>> normalize_number("1.234,5", "comma"), normalize_number("1.234,5", "point"), normalize_number(" ? ", "point")
     ('1234.5', None, 'nan')
     """
     if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
-        cell = "".join(one if one.isdigit() and not one.isdecimal() else _normalize_character(one) for one in cell)
+        cell = "".join(
+            character if character.isdigit() and not character.isdecimal() else _normalize_character(character)
+            for character in cell
+        )
     cell = cell.strip().lower()
     if cell in MISSING:
         return "nan"
@@ -75,14 +78,14 @@ def _normalize_character(character: str) -> str:
 
 
 class NumberParser:
-    """Parses the columns of one file.
+    """Parses the columns of a table file as numbers, and detects whether they use a decimal point or a decimal comma.
 
     A column such as 3,5 or 1,234.5 shows its decimal mark. A column such as 1,234 does not. It takes the mark from
     `decimal`, or else from the other columns. If that does not settle the mark, the parser raises an error.
 
     Parameters
     ----------
-    cells : the file.
+    cells : the table's cells as text.
     decimal : the decimal mark of ambiguous columns.
     identifiers : columns that say nothing about the decimal mark, such as client ids.
     """
@@ -99,7 +102,7 @@ class NumberParser:
             return readings[0]
         point, comma = readings
         row = int(np.flatnonzero(_find_differences(point.values, comma.values))[0])
-        mark = self._decimal or self._mark_of_file(has_comma=any("," in cell for cell in cells))
+        mark = self._decimal or self._infer_file_decimal_mark(has_comma=any("," in cell for cell in cells))
         if mark is None:
             meanings = f"{point.values[row]:.15g} or {comma.values[row]:.15g}"
             message = f"{cells[row].strip()!r} in the column {self._cells.names[column]!r} can mean {meanings}"
@@ -107,7 +110,7 @@ class NumberParser:
             raise ReadError(self._cells.path, f"{message}; {advice}", int(self._cells.lines[row]), "decimal")
         return point if mark == "point" else comma
 
-    def _mark_of_file(self, *, has_comma: bool) -> DecimalMark | None:
+    def _infer_file_decimal_mark(self, *, has_comma: bool) -> DecimalMark | None:
         if self._marks is None:
             others = (column for column in range(len(self._cells.names)) if column not in self._identifiers)
             self._marks = {mark for column in others if (mark := _detect_decimal_mark(self._cells.get_column(column)))}
@@ -122,11 +125,11 @@ class NumberParser:
 
 
 def _parse_candidate_readings(cells: Sequence[str]) -> list[NumericColumn]:
-    """Return the reading in which most cells are numbers, or both readings (point, comma) if they tie and differ."""
+    """Parse a column with the decimal mark that makes most cells numbers. If both marks fit equally, return both."""
     joined = "".join(cells)
     if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
         with suppress(ValueError):
-            return [_read_simple(cells, "comma" if "," in joined else "point", joined)]
+            return [_parse_plain_numbers(cells, "comma" if "," in joined else "point", joined)]
     point = _parse_numbers(cells, "point")
     if "," not in joined and "." not in joined:
         return [point]
@@ -142,8 +145,8 @@ def _find_differences(one: Vector, other: Vector) -> Mask:
     return different
 
 
-def _read_simple(cells: Sequence[str], mark: DecimalMark, joined: str) -> NumericColumn:
-    """The fast path for numbers without thousands separators. Raise ValueError for any other column."""
+def _parse_plain_numbers(cells: Sequence[str], mark: DecimalMark, joined: str) -> NumericColumn:
+    """Quickly parse a column of numbers without thousands separators. Raise ValueError for any other column."""
     character = _MARKS[mark][0]
     plain = ["nan" if cell in ("", "?", "NA") else cell.replace(character, ".") for cell in cells]
     values = np.array(plain, np.float64)
@@ -155,13 +158,13 @@ def _read_simple(cells: Sequence[str], mark: DecimalMark, joined: str) -> Numeri
 def _parse_numbers(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
     parse = lru_cache(maxsize=4096)(partial(normalize_number, mark=mark))  # Text columns repeat their values.
     plain = list(map(parse, cells))
-    values = np.array([one or "nan" for one in plain], np.float64)
-    return NumericColumn(values, np.array([one is None for one in plain], bool), mark)
+    values = np.array([number or "nan" for number in plain], np.float64)
+    return NumericColumn(values, np.array([number is None for number in plain], bool), mark)
 
 
 def _detect_decimal_mark(cells: Sequence[str]) -> DecimalMark | None:
-    """Return the decimal mark that a column of numbers shows, or None."""
+    """Return the decimal mark (point or comma) that a column of numbers clearly uses, or None if it is ambiguous."""
     readings = _parse_candidate_readings([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]
-    shows = len(readings) == 1 and len(only.values) and not only.is_text.any()
-    return only.mark if shows and not _parse_numbers(cells[:1000], only.mark).is_text.any() else None
+    is_clear = len(readings) == 1 and len(only.values) and not only.is_text.any()
+    return only.mark if is_clear and not _parse_numbers(cells[:1000], only.mark).is_text.any() else None

@@ -14,13 +14,14 @@ from typing import Any
 from fedsim.tabular.errors import ReadError
 
 Record = tuple[int, list[str]]
-"""The line on which a row starts, as an editor counts lines, and the row's cells."""
+"""One row of a table file: the number of the line on which it starts (from 1), and its cells."""
 
 ANY_DELIMITER = "any"
-"""The delimiter of edge lists: spaces, a tab, a comma, a semicolon or `|`. A `#` starts a comment anywhere."""
+"""A special delimiter for edge lists, which matches spaces, a tab, a comma, a semicolon or `|`. With it, a `#` starts a
+comment anywhere in a line."""
 
 _LINE = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_ANY = re.compile(r"\s*[,;|]\s*|\s+")
+_ANY_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+")
 _MAX_CELL = 1 << 30
 
 
@@ -30,7 +31,7 @@ def is_blank(cells: list[str]) -> bool:
 
 
 def text_records(text: str, delimiter: str, path: Path) -> Iterator[Record]:
-    r"""Yield the records of delimited text. Cells may be quoted as in RFC 4180.
+    r"""Yield (line number, cells) for each row of delimited text, such as CSV. Cells may be quoted as in RFC 4180.
 
     >>> list(text_records('a;"b\n;c"\r\n1;2', ";", Path("a.csv")))
     [(1, ['a', 'b\n;c']), (3, ['1', '2'])]
@@ -39,7 +40,7 @@ def text_records(text: str, delimiter: str, path: Path) -> Iterator[Record]:
     lines = enumerate((match[0] for match in _LINE.finditer(text)), start=1)
     for number, line in lines:
         if delimiter == ANY_DELIMITER:
-            yield number, _ANY.split(line.partition("#")[0].replace('"', "").strip())
+            yield number, _ANY_SEPARATOR.split(line.partition("#")[0].replace('"', "").strip())
         elif '"' not in line:
             line = line.rstrip("\r\n")
             yield number, line.split() if delimiter == " " else line.split(delimiter)
@@ -58,15 +59,15 @@ def _yield_continuation_lines(first: str, lines: Iterator[tuple[int, str]], path
 
 
 def json_records(text: str, path: Path) -> Iterator[Record]:
-    """Yield the records of JSON Lines. If the lines are objects, the first record holds all their keys."""
-    names = dict.fromkeys(name for _, row in _json_rows(text, path) if isinstance(row, dict) for name in row)
+    """Yield (line number, cells) for each row of JSON Lines. For objects, a first row with all their keys is added."""
+    names = dict.fromkeys(name for _, row in _iterate_json_rows(text, path) if isinstance(row, dict) for name in row)
     if names:
         yield 1, list(names)
-    for number, row in _json_rows(text, path):
-        yield number, [_as_text(value) for value in (map(row.get, names) if isinstance(row, dict) else row)]
+    for number, row in _iterate_json_rows(text, path):
+        yield number, [_format_cell(value) for value in (map(row.get, names) if isinstance(row, dict) else row)]
 
 
-def _json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, Any] | list[Any]]]:
+def _iterate_json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, Any] | list[Any]]]:
     for number, match in enumerate(_LINE.finditer(text), start=1):
         if not match[0].strip() or match[0].startswith(("#", "//", "```")):
             continue
@@ -80,31 +81,31 @@ def _json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, Any] | li
 
 
 def read_worksheets(content: bytes, path: Path, only: str | None = None) -> dict[str, list[Record]]:
-    """Return the records of each visible sheet of a workbook, or of the sheet `only`. Formulas give their values."""
+    """Return the rows of each visible sheet of an Excel workbook, or of the sheet `only`. Formulas give values."""
     import openpyxl
 
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # openpyxl warns about styles and extensions, which do not matter here.
             book = openpyxl.load_workbook(io.BytesIO(content), read_only=True, data_only=True)
-            found = {}
+            sheets = {}
             for sheet in book.worksheets:
                 if sheet.title == only or (only is None and sheet.sheet_state == "visible"):
                     sheet.reset_dimensions()  # Some programs write a wrong size.
                     rows = enumerate(sheet.iter_rows(values_only=True), start=1)
-                    found[sheet.title] = [(number, list(map(_as_text, row))) for number, row in rows]
+                    sheets[sheet.title] = [(number, list(map(_format_cell, row))) for number, row in rows]
     except Exception as error:  # A damaged workbook raises errors of the zip, XML and openpyxl modules.
         raise ReadError(path, f"cannot be read as an Excel workbook: {error}") from None
-    if not found:
+    if not sheets:
         message = f"has no sheet {only!r}" if only else "has no visible sheet"
         raise ReadError(path, f"{message}; its sheets are {', '.join(book.sheetnames)}", option="sheet")
-    return found
+    return sheets
 
 
-def _as_text(value: object) -> str:
-    """Return a typed value as a cell.
+def _format_cell(value: object) -> str:
+    """Convert a value from JSON or Excel to the text of a table cell.
 
-    >>> [_as_text(value) for value in (None, 2, 2.5, 1.234, True)]
+    >>> [_format_cell(value) for value in (None, 2, 2.5, 1.234, True)]
     ['', '2', '2.5', '1.2340', 'True']
     """
     text = "" if value is None else str(value)

@@ -1,4 +1,4 @@
-"""The section `task:` of a scenario."""
+"""The section `task:` of a scenario, which selects the training loss and the evaluation metrics."""
 
 from __future__ import annotations
 
@@ -16,13 +16,25 @@ from fedsim.task.usual import usual_loss
 AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, plugin.LOSS)]
 AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.expand_metric_name)]
 
-_TASKS = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
+_TASK_NAMES = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
 """How error messages name each kind of model output."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LearningTask:
-    """The training loss, and the metrics with which the global model is evaluated on the test split."""
+    """The training loss, and the metrics with which the global model is evaluated on the test set.
+
+    Attributes
+    ----------
+    loss : the training loss, or None to choose it from the targets.
+    metrics : the evaluation metrics, or None for the defaults of the loss.
+
+    Examples
+    --------
+    This line of a scenario creates a `LearningTask`:
+
+        task: {loss: cross_entropy, metrics: [accuracy, top_5]}
+    """
 
     loss: AnyLoss | None = None
     """The training loss: a name, or a mapping with its options. The default depends on the targets: cross_entropy for
@@ -35,7 +47,7 @@ class LearningTask:
     """
 
     def __post_init__(self) -> None:
-        # stop conditions and reports look metrics up by name
+        # Stop conditions and reports look metrics up by name.
         metrics.brought.update(zip(self.names, self.metrics or (), strict=True))
 
     @property
@@ -44,31 +56,31 @@ class LearningTask:
         return tuple(metric.name for metric in self.metrics or ())
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for metrics that are listed twice or do not fit the loss."""
-        for place, name in enumerate(self.names):
-            if name in self.names[:place]:
-                yield f"metrics.{place}", f"{name} is listed twice"
+        """Yield (scenario key, error message) pairs for metrics that are listed twice or do not fit the loss."""
+        for index, name in enumerate(self.names):
+            if name in self.names[:index]:
+                yield f"metrics.{index}", f"the metric {name} is listed twice; remove the duplicate"
         yield from self._check_combinations()
 
     def _check_combinations(self) -> Iterator[tuple[str, str]]:
-        for place, metric in enumerate(self.metrics or ()):
+        for index, metric in enumerate(self.metrics or ()):
             if self.loss is not None and self.loss.answers not in (*metric.of, "any"):
-                given, wanted = _TASKS[self.loss.answers], " or ".join(_TASKS[one] for one in metric.of)
-                yield f"metrics.{place}", f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {given}"
+                actual, wanted = _TASK_NAMES[self.loss.answers], " or ".join(_TASK_NAMES[kind] for kind in metric.of)
+                yield f"metrics.{index}", f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}"
 
     def filled(self, targets: Targets) -> LearningTask:
-        """Return the task with the default loss and metrics for these targets filled in.
+        """Return a copy of the task in which a missing loss or missing metrics are set to the defaults for the targets.
 
         Raises
         ------
         ScenarioError : the loss or a metric does not fit the targets.
         """
         loss = self.loss or usual_loss(targets)
-        refusal = loss.refusal(targets)
-        if refusal is not None:
-            raise ScenarioError(f"task.loss: {refusal}")
-        usual = tuple(metrics.find_builtin_metric(word) for word in (loss.usual or usual_loss(targets).usual))
-        whole = LearningTask(loss=loss, metrics=usual if self.metrics is None else self.metrics)
-        for key, message in whole._check_combinations():
+        mismatch = loss.refusal(targets)
+        if mismatch is not None:
+            raise ScenarioError(f"task.loss: {mismatch}")
+        defaults = tuple(metrics.find_builtin_metric(name) for name in (loss.usual or usual_loss(targets).usual))
+        task = LearningTask(loss=loss, metrics=defaults if self.metrics is None else self.metrics)
+        for key, message in task._check_combinations():
             raise ScenarioError(f"task.{key}: {message}")
-        return whole
+        return task

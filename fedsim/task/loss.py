@@ -1,4 +1,4 @@
-"""The base class of `task.loss`: a frozen config that computes losses from outputs and targets."""
+"""The base class of training losses, which a scenario selects with `task.loss`."""
 
 from __future__ import annotations
 
@@ -16,45 +16,57 @@ if TYPE_CHECKING:
 Answer = Literal["classes", "yes or no", "numbers", "any"]
 """What a model's outputs mean: class scores, binary logits, real values, or unknown (`any`)."""
 _TINY = 1e-20
-"""Replaces a divisor of 0, which occurs if all targets of a batch are masked."""
+"""A tiny number that replaces a divisor of 0, which occurs if all targets of a batch are masked."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Loss(ABC):
-    """A loss function. Each subclass has a field `kind` with its name in the scenario.
+    """The base class of training losses. A loss is a frozen config that compares model outputs with targets.
 
-    A subclass implements `of`, `outputs` and `refusal`. It imports PyTorch inside its methods, so that validating a
-    scenario does not load it.
+    A subclass implements `compute_per_example`, `count_output_units` and `find_target_mismatch`. It imports PyTorch
+    inside its methods, so that validating a scenario does not load it.
+
+    Attributes
+    ----------
+    kind : the value of `task.loss` that selects the loss.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from fedsim.task.losses.mse import Mse
+    >>> Mse().of(torch.tensor([1.0, 3.0]), torch.tensor([0.0, 0.0])).tolist()
+    [1.0, 9.0]
     """
 
     kind: str
     """The name of this loss."""
 
     answers: ClassVar[Answer]
-    """What the outputs mean under this loss, which determines the metrics that apply."""
+    """What the model's outputs mean under this loss, such as class scores. This determines which metrics apply."""
     usual: ClassVar[tuple[str, ...]] = ()
-    """The names of the default metrics."""
+    """The names of the metrics that are reported with this loss if the scenario lists none."""
     brought: ClassVar[bool] = False
     """Whether this loss is user code."""
     stacked: ClassVar[bool] = False
-    """Whether this loss implements `errors`, which the batched kernel for linear layers needs."""
+    """Whether this loss has a hand-written gradient, which the fast batched training of MLPs needs."""
 
     @abstractmethod
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,), given the model's outputs (B, ...) and the targets (B, ...)."""
+        """Return one loss value per example, given the model's outputs and the targets of a batch."""
 
     @abstractmethod
     def outputs(self, targets: Targets) -> int:
-        """Return how many outputs a model needs for such targets."""
+        """Return the number of output units that a model needs to predict these targets with this loss."""
 
     @abstractmethod
     def refusal(self, targets: Targets) -> str | None:
-        """Return why this loss does not fit the targets, or None if it does."""
+        """Return an error message if this loss cannot be used with the dataset's targets, and None otherwise."""
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Reshape outputs and targets for the metrics.
+        """Reshape a batch's outputs and targets into the form that the evaluation metrics expect.
 
-        The result is scores (n, C) with labels (n,) for classification, and otherwise two tensors of the same shape.
+        For classification, the result is scores (examples, classes) and labels (examples,). Otherwise it is two tensors
+        of the same shape.
         """
         return (output.reshape(y.shape), y) if output.numel() == y.numel() else (output, y)
 
@@ -63,29 +75,35 @@ class Loss(ABC):
         return self.of(output, y).mean()
 
     def counted(self, y: Tensor) -> Tensor:
-        """Return the weight (B,) of each example in a mean: the share of its targets that count, usually 1.
+        """Return each example's weight in a mean loss: the fraction of its targets that are not masked, usually 1.
 
-        The mean loss of several batches is sum(of * counted) / sum(counted).
+        The mean loss of several batches is sum(loss * weight) / sum(weight).
         """
         import torch
 
         return torch.ones(len(y), device=y.device)
 
     def reweigh(self, y: Tensor, scale: Tensor) -> Tensor:
-        """Adjust the example weights `scale` (A, B) of A batches of size B, so that `weighted` gives the batch mean."""
+        """Adjust the example weights `scale` (batches, batch size) for masked tokens. By default they are unchanged.
+
+        With the adjusted weights, the weighted sum of a batch's losses equals its mean loss.
+        """
         return scale
 
     def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-        """Return the sum of the examples' losses, weighted by `scale` (B,). It must work inside torch.func."""
+        """Return the sum of the examples' losses, each multiplied by its weight in `scale`.
+
+        An override must work inside torch.func transforms.
+        """
         return (self.of(output, y) * scale).sum()
 
     def remembered(self) -> dict[str, bytes]:
-        """Return digests of the state that the loss keeps between batches, by name. Built-in losses keep none."""
+        """Return hashes, by name, of any state that the loss keeps between batches. Built-in losses keep none."""
         return {}
 
     @property
     def informs(self) -> bool:
-        """Whether this loss implements `scores`, which the Fisher information needs."""
+        """Whether the Fisher information can be computed for this loss."""
         return type(self).scores is not Loss.scores
 
     def scores(self, output: Tensor) -> Tensor | None:
@@ -96,23 +114,31 @@ class Loss(ABC):
         return None
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weighted losses (A,) of A clients, and their gradient (A, B, K) for B examples and K outputs.
+        """Return the weighted loss of several clients, and its gradient with respect to the outputs, without autograd.
 
-        `logits` (A, B, K) are the outputs before adding `bias` (A, K). `y` is (A, B, ...), and `scale` is (A, B) or (1,
-        B).
+        Parameters
+        ----------
+        logits : (clients, batch, outputs) the last layer's outputs, before its bias is added.
+        bias : (clients, outputs) the last layer's bias.
+        y : (clients, batch, ...) the targets.
+        scale : (clients, batch) or (1, batch), the weight of each example.
+
+        Returns
+        -------
+        The losses (clients,) and the gradient (clients, batch, outputs).
         """
-        raise NotImplementedError(f"{self.kind} has no hand-written derivative")
+        raise NotImplementedError(f"{self.kind} has no hand-written gradient; train it with autograd")
 
 
 class MaskableLoss(Loss):
-    """A loss for token sequences in which targets of -100 do not count. Other targets are treated as in `Loss`.
+    """A loss that ignores token targets of -100, such as padding and prompts. Other targets are treated as usual.
 
-    `of` is the mean over an example's unmasked tokens, and `mean` is the mean over all unmasked tokens of the batch, as
-    in transformers. If no token is masked, every weight is exactly 1, so the weighting changes no bit.
+    An example's loss is the mean over its unmasked tokens. A batch's loss is the mean over all its unmasked tokens, as
+    in transformers. If no token is masked, every weight is exactly 1, so the weighting does not change the result.
     """
 
     def counted(self, y: Tensor) -> Tensor:
-        """Return the share (B,) of each example's tokens that are not masked."""
+        """Return each example's weight in a mean loss, which is the fraction of its tokens that are not masked."""
         return share_unmasked(y) if holds_tokens(y) else super().counted(y)
 
     def mean(self, output: Tensor, y: Tensor) -> Tensor:

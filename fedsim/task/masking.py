@@ -1,4 +1,4 @@
-"""Token targets of -100, which count in no loss and no metric, and outputs that are shorter than their targets."""
+"""Helpers for masked token targets. A target of -100, such as padding, is ignored by all losses and metrics."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ if TYPE_CHECKING:
 
 
 def holds_tokens(y: Tensor) -> bool:
-    """Return whether targets (B, ...) are sequences of integers, which may be masked."""
+    """Return whether a batch of targets consists of integer sequences, such as token ids."""
     return y.ndim > 1 and not y.is_floating_point()
 
 
 def cut_padding(output: Tensor, y: Tensor) -> Tensor:
-    """Return token targets (B, T) without the positions that the outputs (B, L, V) lack, if all of those are masked.
+    """Trim trailing padding from token targets, so that they are as long as the model's output sequences.
 
-    A model's inputs are cut to the longest row of the batch, so L may be less than T.
+    A model's inputs are trimmed to the longest sequence of the batch, so its outputs may be shorter than the targets.
+    The targets are trimmed only if all removed positions are masked.
     """
     shorter = holds_tokens(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
     return y[:, : output.shape[1]] if shorter and bool((y[:, output.shape[1] :] == IGNORE_INDEX).all()) else y
 
 
 def share_unmasked(y: Tensor) -> Tensor:
-    """Return the share (B,) of each example's targets (B, ...) that are not masked."""
+    """Return, for each example in a batch, the fraction of its targets that are not masked with -100."""
     counts = (y != IGNORE_INDEX).reshape(len(y), -1).sum(1)
     return counts / y.shape[1:].numel()
 
 
 def select_unmasked(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the scores (n, V) and the tokens (n,) of the targets (B, T) that are not masked."""
+    """Flatten a batch of sequences, and return the logits and targets of the tokens that are not masked with -100."""
     scores, tokens = output.flatten(0, -2), cut_padding(output, y).flatten()
-    kept = tokens != IGNORE_INDEX
-    return (scores, tokens) if bool(kept.all()) else (scores[kept], tokens[kept])
+    is_unmasked = tokens != IGNORE_INDEX
+    return (scores, tokens) if bool(is_unmasked.all()) else (scores[is_unmasked], tokens[is_unmasked])

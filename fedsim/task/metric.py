@@ -1,4 +1,4 @@
-"""The base class of `task.metrics`: a frozen config that accumulates statistics over batches."""
+"""The base class of evaluation metrics, such as accuracy, which a scenario selects with `task.metrics`."""
 
 from __future__ import annotations
 
@@ -17,54 +17,68 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Measured = tuple[npt.NDArray[np.float64], ...]
-"""The statistics of a batch: one or more arrays."""
+"""The statistics that a metric computes from a batch, such as a sum and a count, as a tuple of arrays."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskMetric(ABC):
-    """An evaluation metric. Each subclass has a field `kind` with its name in the scenario.
+    """The base class of evaluation metrics. A metric is a frozen config that accumulates statistics over batches.
 
     `measure` computes the statistics of a batch, `add` combines those of two batches, and `value` turns them into the
-    metric. Outputs and targets are shaped by `Loss.read`. A subclass imports PyTorch inside its methods, so that
-    validating a scenario does not load it.
+    metric. A subclass imports PyTorch inside its methods, so that validating a scenario does not load it.
+
+    Attributes
+    ----------
+    kind : the name that selects the metric in `task.metrics`.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from fedsim.task.metrics.accuracy import Accuracy
+    >>> metric = Accuracy()
+    >>> metric.value(metric.measure(torch.tensor([[2.0, 1.0], [2.0, 1.0]]), torch.tensor([0, 1])))
+    0.5
     """
 
     kind: str
     """The name of this metric."""
 
     meaning: ClassVar[str]
-    """A one-line description."""
+    """A one-line description of the metric for reports and the manual."""
     better: ClassVar[Literal["higher", "lower"] | None]
-    """Whether higher or lower values are better; None if neither."""
+    """Whether higher or lower values of the metric are better, or None if neither is."""
     unit: ClassVar[str] = "1"
     """The metric's unit; 1 if it has none."""
     signed: ClassVar[bool] = False
     """Whether the metric can be negative."""
     most: ClassVar[float] = inf
-    """The largest possible value."""
+    """The largest value that the metric can take, such as 1 for accuracy."""
     of: ClassVar[tuple[Answer, ...]]
     """The kinds of model output that the metric applies to."""
 
     @property
     def name(self) -> str:
-        """The metric's name, as in `test_<name>`."""
+        """The metric's name. Its values are reported as `test_<name>`."""
         return self.kind
 
     @property
     def told(self) -> str:
-        """The one-line description, with the options filled in."""
+        """A one-line description of the metric that includes the values of its options."""
         return self.meaning
 
     @abstractmethod
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the statistics of a batch: scores (n, C) with labels (n,), or outputs and targets of one shape."""
+        """Return the statistics of one batch, such as a sum and a count, from which the metric is computed.
+
+        The arguments are scores (examples, classes) and labels (examples,), or outputs and targets of one shape.
+        """
 
     def add(self, one: Measured, other: Measured) -> Measured:
         """Combine the statistics of two batches. By default they are added."""
         return tuple(a + b for a, b in zip(one, other, strict=True))
 
     @abstractmethod
-    def value(self, whole: Measured) -> float:
+    def value(self, totals: Measured) -> float:
         """Return the metric from the combined statistics of all batches."""
 
 
@@ -72,14 +86,14 @@ class TaskMetric(ABC):
 class MeanMetric(TaskMetric):
     """The base class of metrics that are an average, such as accuracy. `measure` returns a sum and a count."""
 
-    def value(self, whole: Measured) -> float:
+    def value(self, totals: Measured) -> float:
         """Return the metric's average: the sum over all batches divided by the count."""
-        total, count = whole
+        total, count = totals
         return float(total / count)
 
 
 def are_class_scores(output: Tensor, y: Tensor) -> bool:
-    """Return whether the outputs are class scores (n, C) for labels (n,), instead of having the targets' shape."""
+    """Return whether model outputs hold one score per class, as opposed to one value per target."""
     return output.ndim == y.ndim + 1
 
 

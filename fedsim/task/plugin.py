@@ -1,4 +1,4 @@
-"""Custom losses and metrics.
+"""Custom losses and metrics: wrap a user's function or class so that a scenario can select it under `task`.
 
 A loss is a function `(output, y, **options)` that returns one value per example, or a class whose instances are such
 functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are passed as class indices from 0, or
@@ -45,12 +45,12 @@ if TYPE_CHECKING:
 Part = TypeVar("Part", bound=Loss | TaskMetric | None)
 
 TAKEN = {"loss": "the test loss", "distance": "the distance to the optimum of a quadratic problem"}
-"""The names that an evaluation already uses, and that a custom metric would overwrite."""
+"""The metric names that fedsim's own evaluation already uses, and that a custom metric must not overwrite."""
 RENAME = "rename it, or give it an attribute `name`"
 
 
 def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Return a user's loss as the config class `task: {loss: ...}`."""
+    """Build the config class that lets `task.loss` select a user's loss function or class."""
     call, options = _make_function_factory(extension_point, plugin_ref)
     answers = getattr(plugin_ref.target, "answers", "any")
     if answers not in get_args(Answer):
@@ -60,19 +60,19 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
         y = cut_padding(output, y)
-        single = output.shape != y.shape and output.numel() == y.numel()
+        needs_reshape = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
-            if single and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
+            if needs_reshape and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
                 return _to_per_example_losses(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
-            found = self.call(output, y)
-            if single and tuple(getattr(found, "shape", ())) != (len(y),):
-                found = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
-        return _to_per_example_losses(plugin_ref, found, len(y))
+            result = self.call(output, y)
+            if needs_reshape and tuple(getattr(result, "shape", ())) != (len(y),):
+                result = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
+        return _to_per_example_losses(plugin_ref, result, len(y))
 
     def remembered(self: Any) -> dict[str, bytes]:
         owner = plugin_ref.target if inspect.isroutine(plugin_ref.target) else self.call
-        found = {f"self.{name}": one for name, one in fingerprint_state(getattr(owner, "__dict__", {})).items()}
-        return found | hash_module_variables(owner)
+        hashes = {f"self.{name}": digest for name, digest in fingerprint_state(getattr(owner, "__dict__", {})).items()}
+        return hashes | hash_module_variables(owner)
 
     methods = {
         "of": of,
@@ -90,35 +90,37 @@ class CustomLoss(MaskableLoss):
     brought = True
 
     def outputs(self, targets: Targets) -> int:
-        """Return how many outputs the usual loss of such targets needs."""
+        """Return the number of output units that the default loss for these targets would need."""
         return usual_loss(targets).outputs(targets)
 
     def refusal(self, targets: Targets) -> str | None:
-        """Accept any targets: only the user's function knows what it supports."""
+        """Return None: any targets are accepted, because only the user's function knows which it supports."""
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Flatten token sequences to (n, C) and (n,), and give real-valued outputs the targets' shape."""
+        """Reshape a batch for the metrics: flatten token sequences, and give real-valued outputs the targets' shape."""
         if output.numel() == y.numel():
             return output.reshape(y.shape), y
         return select_unmasked(output, y) if output.ndim == y.ndim + 1 else (output, y)
 
 
 def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Return a user's metric as an entry of `task: {metrics: [...]}`."""
+    """Build the config class that lets `task.metrics` select a user's metric function or class."""
     target = plugin_ref.target
-    whose = target if isinstance(target, type) else type(target)
+    metric_class = target if isinstance(target, type) else type(target)
     higher = getattr(target, "higher_is_better", None)
     better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
     if better not in (None, "higher", "lower"):
         raise build_mismatch_error(
             extension_point, plugin_ref, f"has better = {better!r}; it must be 'higher' or 'lower'"
         )
-    unit, called = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
-    name = _to_snake_case(called if isinstance(called, str) and called else plugin_ref.name or "metric")
+    unit, given_name = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
+    name = _to_snake_case(given_name if isinstance(given_name, str) and given_name else plugin_ref.name or "metric")
     if name in TAKEN:
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}"
+            extension_point,
+            plugin_ref,
+            f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}",
         )
     if (unit == "s") != name.endswith("_s"):
         raise build_mismatch_error(
@@ -134,12 +136,12 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         "signed": True,
         "name": property(lambda self: name),
     }
-    if all(callable(getattr(whose, name, None)) for name in ("update", "compute", "reset")):
+    if all(callable(getattr(metric_class, name, None)) for name in ("update", "compute", "reset")):
         options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
         methods |= _build_torchmetrics_methods(plugin_ref)
-    elif all(callable(getattr(whose, name, None)) for name in ("measure", "value")):
+    elif all(callable(getattr(metric_class, name, None)) for name in ("measure", "value")):
         options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
-        methods |= _build_accumulator_methods(plugin_ref, whose)
+        methods |= _build_accumulator_methods(plugin_ref, metric_class)
     else:
         call, options = _make_function_factory(extension_point, plugin_ref)
         methods |= _build_mean_metric(plugin_ref) | {"call": _make_guarded_property(call, plugin_ref, "call")}
@@ -147,7 +149,7 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
 
 
 class CustomMetric(TaskMetric):
-    """A custom metric."""
+    """The base class of the configs that wrap a user's evaluation metric."""
 
     of = ("classes", "yes or no", "numbers", "any")
 
@@ -155,7 +157,7 @@ class CustomMetric(TaskMetric):
 def on_device(part: Part, device: str) -> Part:
     """Return a loss or a metric whose tensors, such as class weights, are on `device`.
 
-    A custom one is copied, because the driver may go on using the original on the CPU.
+    A custom one is copied, because the main process may go on using the original on the CPU.
     """
     if not isinstance(part, CustomLoss | CustomMetric):
         return part
@@ -167,7 +169,7 @@ def on_device(part: Part, device: str) -> Part:
 
 
 def _copy_to_device(user_object: Any, device: str) -> Any:
-    """Return a copy of an object with its modules and tensor attributes on `device`; or itself if it has none."""
+    """Return a copy of a user's object with its tensors and modules on `device`. Without any, return the object."""
     import torch
 
     def movable(owner: Any) -> list[str]:
@@ -189,7 +191,7 @@ def _copy_to_device(user_object: Any, device: str) -> Any:
 def _make_function_factory(
     extension_point: ExtensionPoint, plugin_ref: PluginRef
 ) -> tuple[Callable[[Any], Any], tuple[PluginOption, ...]]:
-    """Return a factory that builds the function of (output, y) from a config, and that function's options."""
+    """Return a factory that builds a custom loss or metric function from its config, and that function's options."""
     target = plugin_ref.target
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
@@ -213,37 +215,37 @@ def _make_function_factory(
 def _make_guarded_property(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
     """Return a cached property whose exceptions are reported with the user's file and line."""
 
-    def making(self: Any) -> Any:
+    def create(self: Any) -> Any:
         with running_user_code(str(plugin_ref.text)):
             return make(self)
 
-    once = cached_property(making)
-    once.__set_name__(object, name)  # Python calls this only for properties in a class body
-    return once
+    cached = cached_property(create)
+    cached.__set_name__(object, name)  # Python calls this only for properties in a class body
+    return cached
 
 
-def _to_per_example_losses(plugin_ref: PluginRef, found: Any, count: int) -> Tensor:
+def _to_per_example_losses(plugin_ref: PluginRef, result: Any, count: int) -> Tensor:
     import torch
 
-    if not isinstance(found, torch.Tensor) or found.shape != (count,):
-        got = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, torch.Tensor) else type(found).__name__
+    if not isinstance(result, torch.Tensor) or result.shape != (count,):
+        got = f"a tensor of shape {tuple(result.shape)}" if isinstance(result, torch.Tensor) else type(result).__name__
         text = f"must return one value per example, shape ({count},); got {got}"
         raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
-    return found
+    return result
 
 
 def _build_mean_metric(plugin_ref: PluginRef) -> dict[str, Any]:
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
         with running_user_code(str(plugin_ref.text)):
-            found = self.call(output, y)
-        each = _to_per_example_losses(plugin_ref, found, len(y))
-        return np.asarray(each.detach().double().sum().item()), np.asarray(float(len(y)))
+            result = self.call(output, y)
+        values = _to_per_example_losses(plugin_ref, result, len(y))
+        return np.asarray(values.detach().double().sum().item()), np.asarray(float(len(y)))
 
     return {"measure": measure, "value": MeanMetric.value}
 
 
-def _build_accumulator_methods(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
-    """Return the config methods for a user's class with `measure`, `value` and optionally `add`."""
+def _build_accumulator_methods(plugin_ref: PluginRef, metric_class: type) -> dict[str, Any]:
+    """Return the methods that wrap a user's metric class, which has `measure`, `value` and optionally `add`."""
     inner = _make_guarded_property(
         lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
         plugin_ref,
@@ -252,45 +254,49 @@ def _build_accumulator_methods(plugin_ref: PluginRef, whose: type) -> dict[str, 
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
         with running_user_code(str(plugin_ref.text)):
-            found = self.inner.measure(output, y)
-            return to_float_arrays(*(found if isinstance(found, tuple | list) else (found,)))
+            result = self.inner.measure(output, y)
+            return to_float_arrays(*(result if isinstance(result, tuple | list) else (result,)))
 
     def add(self: Any, one: Measured, other: Measured) -> Measured:
-        if not callable(getattr(whose, "add", None)):
+        if not callable(getattr(metric_class, "add", None)):
             return TaskMetric.add(self, one, other)
         with running_user_code(str(plugin_ref.text)):
             return tuple(np.asarray(part, np.float64) for part in self.inner.add(one, other))
 
-    def value(self: Any, whole: Measured) -> float:
+    def value(self: Any, totals: Measured) -> float:
         with running_user_code(str(plugin_ref.text)):
-            return float(self.inner.value(whole))
+            return float(self.inner.value(totals))
 
     return {"inner": inner, "measure": measure, "add": add, "value": value}
 
 
 def _build_torchmetrics_methods(plugin_ref: PluginRef) -> dict[str, Any]:
-    """Return the config methods for a torchmetrics metric. It receives all batches at the end, in order."""
+    """Return the methods that wrap a torchmetrics metric. The metric receives all batches at the end, in order."""
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
-        kinds = np.full(len(y), float(y.is_floating_point()))  # statistics must be arrays, so the dtype flag is one too
-        return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), kinds
+        is_float = np.full(
+            len(y), float(y.is_floating_point())
+        )  # statistics must be arrays, so the dtype flag is one too
+        return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), is_float
 
     def add(self: Any, one: Measured, other: Measured) -> Measured:
         return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
 
-    def value(self: Any, whole: Measured) -> float:
+    def value(self: Any, totals: Measured) -> float:
         import torch
 
-        output, y, kinds = whole
+        output, y, is_float = totals
         with running_user_code(str(plugin_ref.text)):
-            counted = plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target
-            counted.reset()  # a given object is reused in every evaluation
+            instance = plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target
+            instance.reset()  # a given object is reused in every evaluation
             targets = torch.from_numpy(y)
             # bce passes binary targets as floats, but torchmetrics needs integers.
-            sorts = any(cls.__module__.startswith("torchmetrics.classification") for cls in type(counted).__mro__)
-            labels = not kinds.any() or (sorts and bool((targets == targets.round()).all()))
-            counted.update(torch.from_numpy(output).float(), targets.long() if labels else targets.float())
-            return float(counted.compute())
+            is_classification = any(
+                cls.__module__.startswith("torchmetrics.classification") for cls in type(instance).__mro__
+            )
+            labels = not is_float.any() or (is_classification and bool((targets == targets.round()).all()))
+            instance.update(torch.from_numpy(output).float(), targets.long() if labels else targets.float())
+            return float(instance.compute())
 
     return {"measure": measure, "add": add, "value": value}
 
@@ -314,10 +320,10 @@ def _to_snake_case(name: str) -> str:
 LOSS = ExtensionPoint(
     "fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", build_loss_config
 )
-"""The extension point for `task.loss`."""
+"""Describes how fedsim loads a custom loss that is named in `task.loss`."""
 METRIC = ExtensionPoint(
     "fedsim.metrics",
     "a metric: a function of outputs and targets, a class with measure and value, or one of torchmetrics",
     metric,
 )
-"""The extension point for `task.metrics`."""
+"""Describes how fedsim loads a custom metric that is named in `task.metrics`."""

@@ -8,8 +8,19 @@ from fedsim.task.loss import Loss
 
 
 def usual_loss(targets: Targets) -> Loss:
-    """Return the default loss for the given targets.
+    """Return the default loss for a dataset's targets.
 
+    Parameters
+    ----------
+    targets : the shape of one target, and the number of classes (0 for regression).
+
+    Returns
+    -------
+    `mse` for real numbers, `cross_entropy` for single labels, `bce` for vectors of 0 and 1, and otherwise
+    `token_cross_entropy`.
+
+    Examples
+    --------
     >>> usual_loss(Targets((), 10)).kind, usual_loss(Targets((), 0)).kind
     ('cross_entropy', 'mse')
     >>> usual_loss(Targets((80,), 64)).kind, usual_loss(Targets((5,), 2)).kind

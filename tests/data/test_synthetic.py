@@ -16,13 +16,13 @@ from fedsim.data.synthetic import (
     _compute_normal_quantiles,
     _draw_client_models,
     _draw_client_sizes,
-    _test_split,
+    _generate_test_set,
     materialize,
 )
 
 
 def on_demand(law: Synthetic, seed: int = 1) -> SyntheticData:
-    return SyntheticData(law, seed, _draw_client_sizes(law, seed), _test_split(law, seed))
+    return SyntheticData(law, seed, _draw_client_sizes(law, seed), _generate_test_set(law, seed))
 
 
 def grid(clients: list[int], width: int) -> tuple[np.ndarray, np.ndarray]:
@@ -172,7 +172,7 @@ def test_label_counts_of_some_clients_are_rows_of_all() -> None:
 
 def test_the_test_split_is_fresh_and_spread_over_the_clients() -> None:
     law = Synthetic(clients=4, examples=10, dimension=3, test_examples=10)
-    held_out = _test_split(law, 1)
+    held_out = _generate_test_set(law, 1)
     assert held_out.x.shape == (10, 3)
     own = on_demand(law).rows(*grid([0, 1, 2, 3], 10)).x.reshape(-1, 3)
     assert not (held_out.x[:, None] == own[None]).all(axis=2).any()
@@ -180,7 +180,7 @@ def test_the_test_split_is_fresh_and_spread_over_the_clients() -> None:
 
 def test_the_test_split_follows_the_clients_laws() -> None:
     law = Synthetic(clients=2, examples=10, beta=10.0, test_examples=4000)
-    x = _test_split(law, 1).x
+    x = _generate_test_set(law, 1).x
     means, _ = _draw_client_models(law, 1, np.arange(2))
     np.testing.assert_allclose(x[0::2].mean(axis=0), means[0], atol=0.15)
     np.testing.assert_allclose(x[1::2].mean(axis=0), means[1], atol=0.15)

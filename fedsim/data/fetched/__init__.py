@@ -1,1 +1,1 @@
-"""Datasets that `fedsim data get` downloads, one file each. `fedsim.data.sources` says where they come from."""
+"""Config classes of the datasets that `fedsim data get` downloads. Their addresses are in `fedsim.data.sources`."""

@@ -1,4 +1,4 @@
-"""The dataset `fashion-mnist`."""
+"""The dataset `fashion-mnist`: grayscale images of clothing in 10 classes."""
 
 from __future__ import annotations
 

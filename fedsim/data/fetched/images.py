@@ -17,7 +17,7 @@ from fedsim.data.reading.normalise import Normalise
 
 @dataclass(frozen=True, kw_only=True)
 class FetchedImages(DownloadedDataset, IdxFiles):
-    """Downloaded images in IDX files. A subclass sets `dataset` to its name."""
+    """The base class of downloadable image datasets in MNIST's IDX format. A subclass sets `dataset` to its name."""
 
     dataset: str
     clients: Annotated[int, Ge(1)]
@@ -25,11 +25,12 @@ class FetchedImages(DownloadedDataset, IdxFiles):
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     key: ClassVar[str] = "dataset"
 
     def place(self, folder: str) -> Path:
-        """Return the dataset's folder in the cache, which does not depend on the scenario's `folder`."""
+        """Return the dataset's folder in the download cache. The scenario's `folder` is ignored."""
         return self._require_download().folder

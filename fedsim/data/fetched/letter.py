@@ -1,4 +1,4 @@
-"""The dataset `letter`."""
+"""The dataset `letter`: tabular letter recognition with 26 classes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedsim.data.fetched.tables import FetchedTable
 
 @dataclass(frozen=True, kw_only=True)
 class Letter(FetchedTable):
-    """Letter recognition: 16 integer features of a capital letter's image, 20,000 rows, 26 classes; from KEEL.
+    """Letter recognition: a table of 20,000 capital letters with 16 integer features each, from the KEEL repository.
 
     Frey and Slate, "Letter recognition using Holland-style adaptive classifiers", Machine Learning 6, 1991.
     """

@@ -1,4 +1,4 @@
-"""The dataset `magic`."""
+"""The dataset `magic`: tabular binary classification of events in the MAGIC gamma telescope."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from fedsim.data.fetched.tables import FetchedTable
 
 @dataclass(frozen=True, kw_only=True)
 class Magic(FetchedTable):
-    """MAGIC gamma telescope: 10 features of an air shower, 19,020 rows, gamma or hadron; from KEEL.
+    """The MAGIC gamma telescope dataset: 19,020 events with 10 features each, labeled gamma or hadron.
+
+    The table comes from the KEEL repository.
 
     Bock et al., "Methods for multidimensional event classification", Nuclear Instruments and Methods A 516, 2004.
     """

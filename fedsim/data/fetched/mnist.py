@@ -1,4 +1,4 @@
-"""The dataset `mnist`."""
+"""The dataset `mnist`: grayscale images of handwritten digits."""
 
 from __future__ import annotations
 

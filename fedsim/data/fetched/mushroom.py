@@ -1,4 +1,4 @@
-"""The dataset `mushroom`."""
+"""The dataset `mushroom`: tabular classification of mushrooms as edible or poisonous."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from fedsim.data.fetched.tables import FetchedTable
 
 @dataclass(frozen=True, kw_only=True)
 class Mushroom(FetchedTable):
-    """Mushrooms: 22 one-hot encoded categorical features, 5,644 rows, edible or poisonous; from KEEL.
+    """A table of 5,644 mushrooms, labeled edible or poisonous, with 22 one-hot encoded categorical features.
 
-    Schlimmer, "Mushroom", UCI 1981; KEEL leaves out the rows that have missing values.
+    Schlimmer, "Mushroom", UCI 1981. This copy, from the KEEL repository, omits the rows that have missing values.
     """
 
     dataset: Literal["mushroom"] = "mushroom"

@@ -1,4 +1,4 @@
-"""The dataset `shakespeare`."""
+"""The dataset `shakespeare`: next-character prediction with one client per speaking role."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from fedsim.data.reading.windows import Windows, encode_characters
 class Shakespeare(DownloadedDataset):
     """Next-character prediction on Shakespeare, one client per role. Download it with `fedsim data get shakespeare`.
 
-    1,083 roles of 37 plays have at least 120 characters. An example is a window of T characters, and its target is the
+    1,083 roles of 37 plays have at least 120 characters. An example is a window of text, and its target is the
     window shifted by one. The setup follows McMahan et al., "Communication-efficient learning of deep networks from
     decentralized data", AISTATS 2017. That paper and LEAF use another edition, so their roles and counts differ.
     """
@@ -32,16 +32,17 @@ class Shakespeare(DownloadedDataset):
     clients: Annotated[int, Ge(1)] | None = None
     """The number of roles to use, sampled with the scenario's seed. The default is all."""
     min_characters: Annotated[int, Ge(1)] = 120
-    """Roles with fewer characters are left out."""
+    """The minimum length of a role's text, in characters. Shorter roles are left out."""
     window: Annotated[int, Ge(1)] = 80
-    """T, the number of characters in an example."""
+    """The number of characters in one example (the sequence length)."""
     stride: Annotated[int, Ge(1)] | None = None
     """The distance between the starts of two windows. The default is `window`, so windows do not overlap."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The final share of each role's text, held out as the global test set. No window crosses the split."""
+    """The fraction at the end of each role's text that is held out as the global test set. No window crosses the
+    split."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the shortest role would have no window to train on."""
+        """Yield a (scenario key, error message) pair if the shortest role is too short for one training window."""
         train = self.min_characters - int(self.min_characters * self.test_fraction)
         if train <= self.window:
             yield (
@@ -51,16 +52,16 @@ class Shakespeare(DownloadedDataset):
             )
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the file of each play by its name, so that the scenario hash can cover it."""
+        """Return the text file of each play, so that the files' content becomes part of the scenario hash."""
         return {"dataset": self._find_play_files()}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the plays. Roles are numbered play by play, in the order in which they first speak."""
-        said = (collect_speeches(_read_text(path)).values() for path in self._find_play_files().values())
-        texts = [text for play in said for text in play if len(text) >= self.min_characters]
+        """Read the plays and make each role a client. Roles are numbered play by play, in order of first speech."""
+        plays = (collect_speeches(_read_text(path)).values() for path in self._find_play_files().values())
+        texts = [text for play in plays for text in play if len(text) >= self.min_characters]
         if not texts:
             raise ScenarioError(f"data.min_characters: no role has at least {self.min_characters} characters")
-        parts, size = encode_characters(texts)
+        parts, vocabulary_size = encode_characters(texts)
         if self.clients is not None:
             if self.clients > len(parts):
                 available = f"{len(parts)} roles have at least {self.min_characters} characters"
@@ -69,7 +70,7 @@ class Shakespeare(DownloadedDataset):
             chosen = np.sort(stream(seed, "data.clients").permutation(len(parts))[: self.clients])
             parts = [parts[role] for role in chosen]
         windows = Windows(self.window, self.stride or self.window, self.test_fraction)
-        return windows.cut(parts, size, "shakespeare")
+        return windows.cut(parts, vocabulary_size, "shakespeare")
 
     def _find_play_files(self) -> dict[str, Path]:
         source = self._require_download()

@@ -1,4 +1,4 @@
-"""The base class of the KEEL tables. Their files have no header, and the class is the last column."""
+"""The base class of tabular datasets from the KEEL repository. Files have no header, and the label comes last."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fedsim.data.reading.normalise import Normalise, normalize_data
 
 @dataclass(frozen=True, kw_only=True)
 class FetchedTable(DownloadedDataset):
-    """A downloaded table. A subclass sets `dataset` to its name and `rows` to its length."""
+    """The base class of downloadable tabular datasets. A subclass sets the dataset's name and its number of rows."""
 
     dataset: str
     clients: Annotated[int, Ge(1)]
@@ -29,15 +29,16 @@ class FetchedTable(DownloadedDataset):
     partition: AnyPoolPartition = IID
     """How the rows are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share held out as the global test set, stratified by class."""
+    """The fraction of the rows that is held out as the global test set, stratified by class."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]} per feature; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the
+    training set. The default leaves the features unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     rows: ClassVar[int]
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if there are too few rows for the clients."""
+        """Yield a (scenario key, error message) pair if there are too few rows for the clients."""
         train = self.rows - int(self.rows * self.test_fraction)
         needed = self.clients * self.partition.least
         if needed > train:
@@ -47,11 +48,11 @@ class FetchedTable(DownloadedDataset):
             )
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the file that is read."""
+        """Return the table's file, so that its content becomes part of the scenario hash."""
         return {"dataset": {"rows": self._find_file()}}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read and partition the rows. Classes are numbered in sorted order."""
+        """Read the table and partition its rows among the clients. Classes are numbered in sorted order."""
         *columns, classes = zip(*_read_rows(self._find_file()), strict=True)
         x = np.concatenate([_encode_column(column) for column in columns], axis=1)
         values, numbers = np.unique(classes, return_inverse=True)
@@ -66,13 +67,13 @@ class FetchedTable(DownloadedDataset):
 
 
 def _read_rows(path: Path) -> list[list[str]]:
-    """Return the cells of each row."""
+    """Read a CSV file, and return each row as a list of strings."""
     lines = read(path).decode("latin-1").splitlines()
     return [[cell.strip() for cell in row] for row in csv.reader(lines) if row]
 
 
 def _encode_column(column: Sequence[str]) -> npt.NDArray[np.float32]:
-    """Return a column as features (n, k): one for numbers, or a one-hot encoding of the sorted categories.
+    """Convert a table column to a feature matrix: a single column for numbers, or one-hot columns for categories.
 
     >>> _encode_column(["2", "0.5"]).tolist(), _encode_column(["b", "a", "b"]).tolist()
     ([[2.0], [0.5]], [[0.0, 1.0], [1.0, 0.0], [0.0, 1.0]])

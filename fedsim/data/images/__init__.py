@@ -1,1 +1,1 @@
-"""Image datasets in standard file formats. Each is one file, named after its value of `data.dataset`."""
+"""Image datasets in standard file formats. Each dataset is a file named after its `data.dataset` value."""

@@ -1,4 +1,4 @@
-"""The dataset `cifar`: CIFAR-10 and CIFAR-100 in their binary or python versions."""
+"""The dataset `cifar`: CIFAR-10 and CIFAR-100, read from their binary files or their Python pickles."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.data.sources import Source, catalogue
 
 _PIXELS = 3 * 32 * 32
-_OFFICIAL = {10: "cifar-10-batches-bin", 100: "cifar-100-binary"}
-_PYTHON = {10: ("cifar-10-batches-py", "labels"), 100: ("cifar-100-python", "fine_labels")}
-_NAMES = {
+_BINARY_FOLDERS = {10: "cifar-10-batches-bin", 100: "cifar-100-binary"}
+_PICKLE_FOLDERS_AND_LABEL_KEYS = {10: ("cifar-10-batches-py", "labels"), 100: ("cifar-100-python", "fine_labels")}
+_FILE_NAMES = {
     10: [*(f"data_batch_{k}.bin" for k in range(1, 6)), "test_batch.bin"],
     100: ["train.bin", "test.bin"],
 }
@@ -35,20 +35,21 @@ _NAMES = {
 
 @dataclass(frozen=True, kw_only=True)
 class CifarFiles(DatasetConfig, ABC):
-    """The base class of CIFAR-10 and CIFAR-100. A subclass sets `dataset` and `labels`."""
+    """The base class of the CIFAR-10 and CIFAR-100 datasets. A subclass sets the name and the number of classes."""
 
     dataset: str
     path: InputPath | None = None
-    """The folder with the files, or its parent, relative to the scenario file. The default is the copy that
+    """The folder with the CIFAR files, or its parent, relative to the scenario file. The default is the copy that
     `fedsim data get cifar10` or `cifar100` downloads."""
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     channels: ClassVar[int] = 3
 
     @property
@@ -57,25 +58,27 @@ class CifarFiles(DatasetConfig, ABC):
         """The number of classes: 10 or 100."""
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for missing or damaged files."""
+        """Yield a (scenario key, error message) pair for each missing or damaged data file."""
         if self.path is None and not self._download.is_here:
             yield "dataset", f"{self._download.missing()}; or set `path`"
             return
-        place, files = self._find_files(folder)
-        wrong = list(check_files_exist(place, files)) or check_file_integrity(self, folder, find_all(place, files))
-        yield from (("path", message) for message in wrong)
+        directory, files = self._find_files(folder)
+        messages = list(check_files_exist(directory, files)) or check_file_integrity(
+            self, folder, find_all(directory, files)
+        )
+        yield from (("path", message) for message in messages)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the data files by name, so that the scenario hash can cover their contents."""
-        names = (name.removesuffix(".bin") for name in _NAMES[self.labels])
+        names = (name.removesuffix(".bin") for name in _FILE_NAMES[self.labels])
         return {"path": dict(zip(names, find_all(*self._find_files(folder)), strict=True))}
 
     def arrays(self, folder: str) -> list[tuple[npt.NDArray[np.uint8], Ints]]:
-        """Return images (n, 3, 32, 32) and labels (n,) of each file. The test file comes last."""
+        """Return the images (examples, 3, 32, 32) and the labels of each CIFAR file. The test file comes last."""
         return [self._read(path) for path in find_all(*self._find_files(folder))]
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the files. The images stay in bytes until a batch is gathered."""
+        """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
         *parts, test = self.arrays(folder)
         x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
         partitioned = partition_pool(
@@ -88,8 +91,12 @@ class CifarFiles(DatasetConfig, ABC):
         return catalogue()[f"cifar{self.labels}"]
 
     def _read(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Return the images and labels of a file in either version. Raises ScenarioError for labels out of range."""
-        x, y = _read_records(path, self.labels) if path.suffix else read_batch(path, _PYTHON[self.labels][1])
+        """Return the images and labels of a binary or pickled CIFAR file. Raise ScenarioError for invalid labels."""
+        x, y = (
+            _read_records(path, self.labels)
+            if path.suffix
+            else read_batch(path, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.labels][1])
+        )
         if len(y) and not 0 <= y.min() <= y.max() < self.labels:
             wrong = y.max() if y.max() >= self.labels else y.min()
             raise ScenarioError(
@@ -99,16 +106,16 @@ class CifarFiles(DatasetConfig, ABC):
         return x, y
 
     def _find_files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
-        """Return the folder with the files, and the names of the training files, then of the test file."""
-        version, inner, names = "binary", _OFFICIAL[self.labels], _NAMES[self.labels]
-        given = self._download.folder if self.path is None else place_of(self.path, folder)
-        place = _prefer_subfolder(given, inner)
-        if not any((place / name).is_file() for name in names):
+        """Return the folder that holds the CIFAR files, and the expected file names. The test file comes last."""
+        version, subfolder, names = "binary", _BINARY_FOLDERS[self.labels], _FILE_NAMES[self.labels]
+        root = self._download.folder if self.path is None else place_of(self.path, folder)
+        directory = _prefer_subfolder(root, subfolder)
+        if not any((directory / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
-            other = _prefer_subfolder(given, _PYTHON[self.labels][0])
+            other = _prefer_subfolder(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.labels][0])
             if any((other / name).is_file() for name in pickled):
-                version, place, names = "python", other, pickled
-        return place, {f"{name} of CIFAR-{self.labels} ({version} version)": [name] for name in names}
+                version, directory, names = "python", other, pickled
+        return directory, {f"{name} of CIFAR-{self.labels} ({version} version)": [name] for name in names}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,26 +138,26 @@ class Cifar(CifarFiles):
         return self.classes
 
 
-def _prefer_subfolder(place: Path, inner: str) -> Path:
+def _prefer_subfolder(directory: Path, inner: str) -> Path:
     """Return the subfolder `inner` if it exists, otherwise the folder itself."""
-    return place / inner if (place / inner).is_dir() else place
+    return directory / inner if (directory / inner).is_dir() else directory
 
 
 def _read_records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
-    """Return images (n, 3, 32, 32) and labels (n,). A record holds one or two label bytes, followed by the pixels.
+    """Read the images and labels of a binary CIFAR file. A record is one or two label bytes, then the pixels.
 
     Raises
     ------
     ScenarioError : the file does not hold a whole number of records.
     """
     content = np.frombuffer(read(path), np.uint8)
-    labels = 1 if classes == 10 else 2
-    record = labels + _PIXELS
+    label_bytes = 1 if classes == 10 else 2
+    record = label_bytes + _PIXELS
     if not len(content) or len(content) % record:
         raise ScenarioError(
             f"data.path: {path} has {len(content)} bytes, not a whole number of CIFAR-{classes} records of {record} "
             "bytes; the file is truncated or in another format"
         )
     table = content.reshape(-1, record)
-    y = table[:, labels - 1].astype(np.int64)  # In CIFAR-100, the coarse label comes before the fine one.
-    return table[:, labels:].reshape(-1, 3, 32, 32), y
+    y = table[:, label_bytes - 1].astype(np.int64)  # In CIFAR-100, the coarse label comes before the fine one.
+    return table[:, label_bytes:].reshape(-1, 3, 32, 32), y

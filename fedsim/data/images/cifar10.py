@@ -1,4 +1,4 @@
-"""The dataset `cifar10`."""
+"""The dataset `cifar10`: color images of 32 x 32 pixels in 10 classes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dataset `cifar100`."""
+"""The dataset `cifar100`: color images of 32 x 32 pixels in 100 classes."""
 
 from __future__ import annotations
 

@@ -16,10 +16,10 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from fedsim.data.lazy import ExampleError
 
 Box = tuple[float, float, float, float]
-"""Left, top, right and bottom, in pixels."""
+"""The left, top, right and bottom edges of an image crop, in pixels."""
 
 MAX_PIXELS = 80_000_000
-"""The most pixels that an image file may have. It is checked before the file is decoded."""
+"""The maximum number of pixels in an image file. It is checked before the file is decoded."""
 CENTER_SHARE = 224 / 256
 """The share of the shorter side that a center crop keeps, as in the usual evaluation on ImageNet."""
 _AREAS, _ASPECTS, _ATTEMPTS = (0.08, 1.0), (3 / 4, 4 / 3), 10
@@ -28,12 +28,12 @@ _AREAS, _ASPECTS, _ATTEMPTS = (0.08, 1.0), (3 / 4, 4 / 3), 10
 
 @dataclass(frozen=True, eq=False)
 class ImageReader:
-    """An `ExampleReader` of image files. It returns RGB bytes of shape (3, size, size).
+    """Reads image files one at a time for lazy loading, and returns RGB arrays of shape (3, size, size) in uint8.
 
     Attributes
     ----------
-    folder : an absolute path, which must be valid on every host.
-    names : (n,) the files' paths below the folder, as bytes in one array so that hosts can share it.
+    folder : an absolute path, which must be valid in every worker process.
+    names : each file's path relative to `folder`, as bytes in one array so that worker processes can share it.
     size, crop, flip : the output size in pixels, the kind of crop, and whether training images are randomly flipped.
     """
 
@@ -49,37 +49,37 @@ class ImageReader:
         return nullcontext()
 
     def read(self, row: int, key: int, *, training: bool) -> npt.NDArray[np.uint8]:
-        """Return an image. It is cropped and flipped at random only in training."""
-        image, draws = self._decode(row), Random(key)
+        """Return image number `row`, resized. In training, `key` seeds its random crop and flip."""
+        image, generator = self._decode(row), Random(key)
         if self.crop == "random" and training:
-            image, box = image.crop(random_box(*image.size, draws)), None
+            image, box = image.crop(random_box(*image.size, generator)), None
         else:
             box = None if self.crop == "none" else center_box(*image.size)
         pixels = np.asarray(image.resize((self.size, self.size), Image.Resampling.BILINEAR, box))
-        if training and self.flip and draws.random() < 0.5:
+        if training and self.flip and generator.random() < 0.5:
             pixels = pixels[:, ::-1]
         return pixels.transpose(2, 0, 1)
 
     def describe(self, row: int) -> str:
-        """Return the start of an error message about an image."""
+        """Return the scenario key and the path of an image file, as a prefix for error messages."""
         return f"data.path: {self._get_path(row)}"
 
     def _get_path(self, row: int) -> str:
         return os.path.join(self.folder, os.fsdecode(bytes(self.names[row])))
 
     def _decode(self, row: int) -> Image.Image:
-        """Return an image in RGB, turned upright as its EXIF data say."""
-        limit = f"{self.describe(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
+        """Open an image file, rotate it as its EXIF orientation says, and convert it to RGB."""
+        too_large = f"{self.describe(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
         try:
             with open(self._get_path(row), "rb") as file:
                 image: Image.Image = Image.open(file)
                 if image.width * image.height > MAX_PIXELS:
-                    raise ExampleError(limit)
+                    raise ExampleError(too_large)
                 ImageOps.exif_transpose(image, in_place=True)
                 image.load()
             return _convert_to_rgb(image)
         except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
-            raise ExampleError(limit) from error
+            raise ExampleError(too_large) from error
         except (OSError, ValueError, SyntaxError, EOFError) as error:
             unknown = isinstance(error, UnidentifiedImageError)
             reason = "its format is unknown" if unknown else getattr(error, "strerror", None) or error
@@ -89,7 +89,7 @@ class ImageReader:
 
 def _convert_to_rgb(image: Image.Image) -> Image.Image:
     if image.mode in ("I", "F"):
-        raise ValueError("32-bit pixels have no fixed range")
+        raise ValueError("it has 32-bit pixels, which have no fixed range of values")
     if image.mode.startswith("I;16"):  # Pillow would clip these values at 255.
         image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
     if image.mode == "P" and "transparency" in image.info:  # Pillow warns about the direct conversion.
@@ -98,7 +98,7 @@ def _convert_to_rgb(image: Image.Image) -> Image.Image:
 
 
 def center_box(width: int, height: int) -> Box:
-    """Return the central square that covers 7/8 of the shorter side.
+    """Return the box of a center crop: the central square that covers 7/8 of the image's shorter side.
 
     >>> center_box(512, 256)
     (144.0, 16.0, 368.0, 240.0)
@@ -107,17 +107,17 @@ def center_box(width: int, height: int) -> Box:
     return (width - side) / 2, (height - side) / 2, (width + side) / 2, (height + side) / 2
 
 
-def random_box(width: int, height: int, draws: Random) -> Box:
-    """Return a random box with 8% to 100% of the area and an aspect ratio between 3/4 and 4/3.
+def random_box(width: int, height: int, generator: Random) -> Box:
+    """Return a random crop box with 8% to 100% of the image's area and an aspect ratio between 3/4 and 4/3.
 
     Szegedy et al., "Going deeper with convolutions", CVPR 2015. If no attempt fits, as in a very narrow image, the
     result is the largest central box with an allowed aspect ratio.
     """
     for _ in range(_ATTEMPTS):
-        area, aspect = width * height * draws.uniform(*_AREAS), exp(draws.uniform(*map(log, _ASPECTS)))
+        area, aspect = width * height * generator.uniform(*_AREAS), exp(generator.uniform(*map(log, _ASPECTS)))
         wide, high = round(sqrt(area * aspect)), round(sqrt(area / aspect))
         if 0 < wide <= width and 0 < high <= height:
-            left, top = int(draws.random() * (width - wide + 1)), int(draws.random() * (height - high + 1))
+            left, top = int(generator.random() * (width - wide + 1)), int(generator.random() * (height - high + 1))
             return left, top, left + wide, top + high
     wide, high = min(width, round(height * _ASPECTS[1])), min(height, round(width / _ASPECTS[0]))
     left, top = (width - wide) // 2, (height - high) // 2

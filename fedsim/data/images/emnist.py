@@ -1,4 +1,4 @@
-"""The dataset `emnist`, in its IDX files."""
+"""The dataset `emnist`: handwritten digits and letters, read from files in MNIST's IDX format."""
 
 from __future__ import annotations
 
@@ -32,27 +32,28 @@ class Emnist(IdxFiles):
     """A folder with files such as emnist-balanced-train-images-idx3-ubyte, raw or gzipped, relative to the scenario
     file. The default is the copy that `fedsim data get emnist` downloads."""
     split: Literal["balanced", "byclass", "bymerge", "digits", "letters", "mnist"] = "balanced"
-    """The split to use: balanced has 47 classes, byclass 62, bymerge 47, digits and mnist 10, letters 26."""
+    """The EMNIST split to use: balanced has 47 classes, byclass 62, bymerge 47, digits and mnist 10, letters 26."""
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
     @property
     def stems(self) -> tuple[str, str]:
-        """The prefixes of the files' names."""
+        """The file name prefixes of the training set and the test set, such as `emnist-balanced-train`."""
         return f"emnist-{self.split}-train", f"emnist-{self.split}-test"
 
     def place(self, folder: str) -> Path:
-        """Return the folder with the files."""
+        """Return the folder with the EMNIST files: `path` if it is set, and otherwise the download cache."""
         return catalogue()[self.dataset].folder if self.path is None else place_of(self.path, folder)
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the dataset has not been downloaded, or its files are missing or damaged."""
+        """Yield a (scenario key, error message) pair if EMNIST is not downloaded, or a file is missing or damaged."""
         source = catalogue()[self.dataset]
         if self.path is None and not source.is_here:
             yield "dataset", f"{source.missing()}; or set `path`"
@@ -60,5 +61,5 @@ class Emnist(IdxFiles):
             yield from super().problems_in(folder)
 
     def upright(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Transpose the images, and number the labels from 0."""
+        """Transpose the images, which EMNIST stores transposed, and make the labels start at 0."""
         return np.ascontiguousarray(x.swapaxes(2, 3)), y - (self.split == "letters")

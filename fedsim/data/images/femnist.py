@@ -1,4 +1,4 @@
-"""The dataset `femnist`, in LEAF's JSON files."""
+"""The dataset `femnist`: handwritten characters with one client per writer, read from the LEAF benchmark's JSON."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from fedsim.data.reading.leaf import LeafUsers, json_files, read_users
 from fedsim.data.reading.normalise import Normalise, normalize_data
 
 _SIDE, _CLASSES = 28, 62
-_READ = 1 << 24
-"""Validation reads the files to look for damage only if they have at most this many bytes."""
+_MAX_CHECKED_BYTES = 1 << 24
+"""Scenario validation checks the FEMNIST files for damage only if they have at most this many bytes in total."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,59 +33,62 @@ class Femnist(DatasetConfig):
 
     dataset: Literal["femnist"] = "femnist"
     path: InputPath
-    """The folder with the .json files, or with train and test, relative to the scenario file."""
+    """The folder with LEAF's .json files, or with its subfolders `train` and `test`, relative to the scenario file."""
     clients: Annotated[int, Ge(1)] | None = None
     """The number of writers to use, taken in the order of the files. The default is all."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each writer's images that is held out as the global test set if there is no folder `test`."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     channels: ClassVar[int] = 1
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for missing or damaged files."""
-        place = place_of(self.path, folder)
-        if not place.is_dir():
-            kind = "is a file, not a folder" if place.exists() else "does not exist"
-            yield "path", f"{place} {kind}; expected a folder with LEAF's .json files, or with train and test"
-        elif not json_files(self._train(folder)):
-            yield "path", f"{self._train(folder)} holds no .json file; LEAF's preprocess.sh writes them"
+        """Yield a (scenario key, error message) pair for each missing or damaged data file."""
+        directory = place_of(self.path, folder)
+        if not directory.is_dir():
+            kind = "is a file, not a folder" if directory.exists() else "does not exist"
+            yield "path", f"{directory} {kind}; expected a folder with LEAF's .json files, or with train and test"
+        elif not json_files(self._find_train_folder(folder)):
+            yield "path", f"{self._find_train_folder(folder)} holds no .json file; LEAF's preprocess.sh writes them"
         else:
-            files = [*json_files(self._train(folder)), *json_files(place / "test")]
-            yield from (("path", message) for message in check_file_integrity(self, folder, files, _READ))
+            files = [*json_files(self._find_train_folder(folder)), *json_files(directory / "test")]
+            yield from (("path", message) for message in check_file_integrity(self, folder, files, _MAX_CHECKED_BYTES))
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return every file, by its relative path."""
-        place = place_of(self.path, folder)
-        found = [*json_files(self._train(folder)), *json_files(place / "test")]
-        return {"path": {path.relative_to(place).as_posix(): path for path in dict.fromkeys(found)}}
+        """Return all JSON files of the dataset by relative path, so that the scenario hash covers their content."""
+        directory = place_of(self.path, folder)
+        files = [*json_files(self._find_train_folder(folder)), *json_files(directory / "test")]
+        return {"path": {path.relative_to(directory).as_posix(): path for path in dict.fromkeys(files)}}
 
     def arrays(self, folder: str) -> tuple[LeafUsers, LeafUsers | None]:
-        """Return the selected writers, and those in the folder `test` if it exists."""
+        """Read the examples of the selected training writers, and those in the subfolder `test` if it exists."""
         files = json_files(place_of(self.path, folder) / "test")
-        users = read_users(json_files(self._train(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
+        users = read_users(json_files(self._find_train_folder(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
         return users, read_users(files, _SIDE * _SIDE, _CLASSES) if files else None
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the files. All images in the folder `test` form the global test set."""
+        """Read the JSON files and make each writer a client. The subfolder `test` becomes the global test set."""
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        place = place_of(self.path, folder)
-        users, held = self.arrays(folder)
+        directory = place_of(self.path, folder)
+        users, test_users = self.arrays(folder)
         if self.clients is not None and self.clients > len(users.names):
-            raise ScenarioError(f"data.clients: {self.clients} given, but {place} has only {len(users.names)} writers")
+            raise ScenarioError(
+                f"data.clients: {self.clients} given, but {directory} has only {len(users.names)} writers"
+            )
         x, test, owners, train = users.x.reshape(-1, 1, _SIDE, _SIDE), None, users.owners, None
-        if held is not None:
-            test = held.x.reshape(-1, 1, _SIDE, _SIDE), held.y
+        if test_users is not None:
+            test = test_users.x.reshape(-1, 1, _SIDE, _SIDE), test_users.y
         else:
             train = hold_out_within(owners, self.test_fraction, seed)
             owners = owners[train]
         pooled = build_partitioned(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
         return normalize_data(hold_out_per_client(pooled, self.test_per_client, seed), self.normalise)
 
-    def _train(self, folder: str) -> Path:
-        place = place_of(self.path, folder)
-        inner = place / "train"
-        return inner if inner.is_dir() else place
+    def _find_train_folder(self, folder: str) -> Path:
+        directory = place_of(self.path, folder)
+        inner = directory / "train"
+        return inner if inner.is_dir() else directory

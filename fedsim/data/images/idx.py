@@ -22,13 +22,13 @@ from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_all, read
 from fedsim.data.reading.normalise import Normalise, normalize_data
 
-_IMAGES, _LABELS = 0x803, 0x801  # the magic numbers of unsigned bytes with three axes and with one
-_ENDS = ("", ".gz")
-_ROLES = ("training images", "training labels", "test images", "test labels")
+_IMAGES_MAGIC, _LABELS_MAGIC = 0x803, 0x801  # These mean unsigned bytes with three axes and with one axis.
+_SUFFIXES = ("", ".gz")
+_FILE_DESCRIPTIONS = ("training images", "training labels", "test images", "test labels")
 
 
 class IdxFiles(DatasetConfig, ABC):
-    """The base class of datasets in IDX files. A subclass says where the four files are."""
+    """The base class of image datasets in MNIST's IDX file format. A subclass says where the files are."""
 
     clients: int
     partition: AnyPoolPartition
@@ -44,38 +44,40 @@ class IdxFiles(DatasetConfig, ABC):
 
     @abstractmethod
     def place(self, folder: str) -> Path:
-        """Return the folder with the files."""
+        """Return the folder that holds the IDX files. A relative path starts at the scenario's `folder`."""
 
     def upright(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Return upright images (n, 1, height, width) and labels (n,) that start at 0. The default changes nothing."""
+        """Correct the images' orientation and make the labels start at 0. By default, nothing is changed."""
         return x, y
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for missing or damaged files."""
-        place, files = self.place(folder), self._list_file_names()
-        wrong = list(check_files_exist(place, files)) or check_file_integrity(self, folder, find_all(place, files))
-        yield from ((self.key, message) for message in wrong)
+        """Yield a (scenario key, error message) pair for each missing or damaged data file."""
+        directory, files = self.place(folder), self._list_file_names()
+        messages = list(check_files_exist(directory, files)) or check_file_integrity(
+            self, folder, find_all(directory, files)
+        )
+        yield from ((self.key, message) for message in messages)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the image and label files of the training and test sets, for the scenario hash."""
-        found = find_all(self.place(folder), self._list_file_names())
-        return {self.key: dict(zip(_ROLES, found, strict=True))}
+        files = find_all(self.place(folder), self._list_file_names())
+        return {self.key: dict(zip(_FILE_DESCRIPTIONS, files, strict=True))}
 
     def arrays(self, folder: str) -> tuple[npt.NDArray[np.uint8], Ints, npt.NDArray[np.uint8], Ints]:
-        """Return the training images (n, 1, height, width) and labels (n,), followed by those of the test set."""
-        place = self.place(folder)
-        images, labels, test_images, test_labels = find_all(place, self._list_file_names())
+        """Return the training images, training labels, test images and test labels. Images have one channel."""
+        directory = self.place(folder)
+        images, labels, test_images, test_labels = find_all(directory, self._list_file_names())
         x, y = self.upright(*_read_split(images, labels))
         test_x, test_y = self.upright(*_read_split(test_images, test_labels))
         if x.shape[1:] != test_x.shape[1:]:
             raise ScenarioError(
-                f"data.path: {place}: training images have the size {x.shape[2:]}, but test images have "
+                f"data.path: {directory}: training images have the size {x.shape[2:]}, but test images have "
                 f"{test_x.shape[2:]}"
             )
         return x, y, test_x, test_y
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the four files. The images stay in bytes until a batch is gathered."""
+        """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
         x, y, test_x, test_y = self.arrays(folder)
         classes = int(max(y.max(), test_y.max())) + 1
         partitioned = partition_pool(
@@ -84,11 +86,15 @@ class IdxFiles(DatasetConfig, ABC):
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     def _list_file_names(self) -> dict[str, list[str]]:
-        """Return the accepted spellings of each file's name."""
-        kinds = {f"{stem} {part}": (stem, part) for stem in self.stems for part in ("images", "labels")}
+        """Return the accepted names of each of the four IDX files, such as with and without `.gz`."""
+        kinds = {f"{prefix} {part}": (prefix, part) for prefix in self.stems for part in ("images", "labels")}
         return {
-            what: [f"{stem}-{part}{dash}idx{3 if part == 'images' else 1}-ubyte{end}" for dash in "-." for end in _ENDS]
-            for what, (stem, part) in kinds.items()
+            description: [
+                f"{prefix}-{part}{dash}idx{3 if part == 'images' else 1}-ubyte{end}"
+                for dash in "-."
+                for end in _SUFFIXES
+            ]
+            for description, (prefix, part) in kinds.items()
         }
 
 
@@ -102,7 +108,7 @@ class Idx(IdxFiles):
 
     dataset: Literal["idx"] = "idx"
     path: InputPath
-    """The folder with the four files, relative to the scenario file."""
+    """The folder with the four IDX files, relative to the scenario file."""
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
     partition: AnyPoolPartition = IID
@@ -112,29 +118,32 @@ class Idx(IdxFiles):
     test: str = "t10k"
     """The prefix of the test files' names, such as emnist-digits-test."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
+    """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
+    the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
     @property
     def stems(self) -> tuple[str, str]:
-        """The prefixes of the files' names."""
+        """The file name prefixes of the training set and the test set."""
         return self.train, self.test
 
     def place(self, folder: str) -> Path:
-        """Return the folder with the files."""
+        """Return the folder with the IDX files, which is `path` relative to the scenario's `folder`."""
         return place_of(self.path, folder)
 
 
 def _read_split(images: Path, labels: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
-    x, y = read_idx(images, _IMAGES), read_idx(labels, _LABELS)
+    x, y = read_idx(images, _IMAGES_MAGIC), read_idx(labels, _LABELS_MAGIC)
     if len(x) != len(y):
         raise ScenarioError(f"data.path: {images} holds {len(x)} images, but {labels} holds {len(y)} labels")
     return x[:, None], y.astype(np.int64)
 
 
 def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
-    """Return the array of an IDX file of unsigned bytes: magic number, sizes (all big-endian uint32), bytes.
+    """Read an array of unsigned bytes from a file in MNIST's IDX format.
+
+    The file holds the number `magic`, the size of each axis (all big-endian uint32), and then the bytes.
 
     Raises
     ------
@@ -146,16 +155,18 @@ def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
         raise ScenarioError(
             f"data.path: {path} has {len(content)} bytes, too few for an IDX header of {4 * (1 + rank)} bytes"
         )
-    found, *shape = np.frombuffer(content, ">u4", count=1 + rank).tolist()
-    if found != magic:
+    actual_magic, *shape = np.frombuffer(content, ">u4", count=1 + rank).tolist()
+    if actual_magic != magic:
         raise ScenarioError(
-            f"data.path: {path} begins with {found:#010x}, but an IDX file of this kind must begin with {magic:#010x}"
+            f"data.path: {path} begins with {actual_magic:#010x}, but this kind of IDX file begins with {magic:#010x}"
         )
     size = int(np.prod(shape, dtype=object))  # The sizes in a damaged header could overflow 64 bits.
-    given = len(content) - 4 * (1 + rank)
-    if size != given:
+    actual_size = len(content) - 4 * (1 + rank)
+    if size != actual_size:
         sizes = " x ".join(map(str, shape))
-        raise ScenarioError(f"data.path: {path} is damaged: its header declares {sizes} bytes, but it holds {given}")
+        raise ScenarioError(
+            f"data.path: {path} is damaged: its header declares {sizes} bytes, but it holds {actual_size}"
+        )
     if size == 0:
         raise ScenarioError(f"data.path: {path} is empty: its header declares {' x '.join(map(str, shape))} bytes")
     return np.frombuffer(content, np.uint8, offset=4 * (1 + rank)).reshape(shape)

@@ -1,4 +1,4 @@
-"""The dataset `image_folder`: image files in one folder per class, read lazily."""
+"""The dataset `image_folder`: image files in one folder per class, read from disk batch by batch."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ImageFolder(DatasetConfig):
     """Image files laid out as `class/file` or `client/class/file`, read batch by batch as RGB.
 
     Classes and clients are numbered in the order of their folder names. The defaults are the usual preprocessing of
-    ImageNet. Every host must be able to read the folder at the same path.
+    ImageNet. Every worker process must be able to read the folder at the same path.
     """
 
     dataset: Literal["image_folder"] = "image_folder"
@@ -45,11 +45,13 @@ class ImageFolder(DatasetConfig):
     size: Annotated[int, Ge(1), Le(1024)]
     """The height and width, in pixels, to which images are resized."""
     test_path: InputPath | None = None
-    """A folder with the test images, in either layout. If null, `test_fraction` of the images are held out."""
+    """A folder with the test images, laid out as `class/file` or `client/class/file`. If null, `test_fraction` of the
+    images is held out."""
     clients: Annotated[int, Ge(1)] | None = None
-    """The number of clients. It is required for `class/file`; `client/class/file` has one client per folder."""
+    """The number of clients. The layout `class/file` requires it, whereas `client/class/file` has one client per
+    folder."""
     partition: AnyPartition = IID
-    """How `class/file` images are divided among the clients."""
+    """How the images are divided among the clients if there is no folder per client."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each class (or of each client's folder) that is held out if there is no `test_path`."""
     crop: Literal["random", "center", "none"] = "random"
@@ -58,31 +60,32 @@ class ImageFolder(DatasetConfig):
     flip: bool = True
     """Whether training images are flipped horizontally with probability 1/2."""
     normalise: Normalise = IMAGENET
-    """{mean: [...], std: [...]} for red, green and blue; `channel` to measure them; null keeps pixels in [0, 1]."""
+    """How to standardize the color channels. Give `{mean: [...], std: [...]}`, write `channel` to compute both from the
+    training set, or write null to keep the pixels in [0, 1]. The default is ImageNet's statistics."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     lazy: bool = True
     """Image folders are always read batch by batch, so only `true` is accepted."""
     channels: ClassVar[int] = 3
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a missing folder, or for keys that do not fit its layout."""
+        """Yield a (scenario key, error message) pair for a missing folder, or options that do not fit its layout."""
         if not self.lazy:
             yield "lazy", "an image folder is always read lazily; remove this key"
-        for key, place in self._resolve_folders(folder).items():
+        for key, directory in self._resolve_folders(folder).items():
             try:
-                first = next(_find_images(key, place))
+                first = next(_find_images(key, directory))
             except ScenarioError as error:
                 yield key, str(error).removeprefix(f"data.{key}: ")
             else:
-                yield from self._layout_problems(place, first) if key == "path" else ()
+                yield from self._find_layout_problems(directory, first) if key == "path" else ()
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the folders, each of which is hashed as a whole."""
-        return {key: {f"images{TREE}": place} for key, place in self._resolve_folders(folder).items()}
+        """Return the training and test folders, so that their content becomes part of the scenario hash."""
+        return {key: {f"images{TREE}": directory} for key, directory in self._resolve_folders(folder).items()}
 
     def load(self, seed: int, folder: str = ".") -> LazyData:
-        """List the files and partition them. Only the first image is decoded."""
+        """List the image files and partition them among the clients. Only the first image is decoded here."""
         from fedsim.data.images.decoding import ImageReader  # Validating a scenario does not need Pillow.
 
         for key, message in self.problems_in(folder):
@@ -92,7 +95,7 @@ class ImageFolder(DatasetConfig):
         names, labels, owners = _list_labeled_images("path", folders["path"], root)
         classes, y = np.unique(labels, return_inverse=True)
         if len(classes) < 2:
-            raise ScenarioError(f"data.path: {folders['path']} has only the class {classes[0]}; two are needed")
+            raise ScenarioError(f"data.path: {folders['path']} has only the class {classes[0]}; add a second class")
         arrays = {"x": row_numbers(0, len(y)), "y": y}
         partition = self.partition
         if owners is not None:
@@ -121,23 +124,23 @@ class ImageFolder(DatasetConfig):
         paths = {"path": self.path, "test_path": self.test_path}
         return {key: Path(os.path.abspath(place_of(path, folder))) for key, path in paths.items() if path is not None}
 
-    def _layout_problems(self, place: Path, first: list[str]) -> Iterator[tuple[str, str]]:
-        if len(first) == 2:
+    def _find_layout_problems(self, directory: Path, first_path: list[str]) -> Iterator[tuple[str, str]]:
+        if len(first_path) == 2:
             if isinstance(self.partition, Natural):
-                yield "partition", f"natural needs the layout client/class/file, but {place} has class/file"
+                yield "partition", f"natural needs the folder layout client/class/file, but {directory} has class/file"
             elif self.clients is None:
-                yield "clients", f"is required, because {place} has no folder per client"
+                yield "clients", f"is required, because {directory} has no folder per client; set the number of clients"
             return
-        inside = {entry.name.lower(): entry.name for entry in place.iterdir() if entry.is_dir()}
-        if "train" in inside and (tests := sorted(_SPLITS & inside.keys())):
-            train, test = (f"{self.path}/{inside[name]}" for name in ("train", tests[0]))
-            yield "path", f"{place} holds splits, not clients; write `path: {train}` and `test_path: {test}`"
+        subfolders = {entry.name.lower(): entry.name for entry in directory.iterdir() if entry.is_dir()}
+        if "train" in subfolders and (tests := sorted(_SPLITS & subfolders.keys())):
+            train, test = (f"{self.path}/{subfolders[name]}" for name in ("train", tests[0]))
+            yield "path", f"{directory} holds splits, not clients; write `path: {train}` and `test_path: {test}`"
         elif not isinstance(self.partition, Iid | Natural):
-            yield "partition", f"{place} has one folder per client, so it is already partitioned; remove this key"
+            yield "partition", f"{directory} has one folder per client, so it is already partitioned; remove this key"
 
 
-def _find_images(key: str, place: Path, skipped: list[str] | None = None) -> Iterator[list[str]]:
-    """Yield the path of each image below a folder as a list of names, and add other files to `skipped`.
+def _find_images(key: str, directory: Path, skipped: list[str] | None = None) -> Iterator[list[str]]:
+    """Yield the relative path of each image in a folder, split at the slashes. Other files are added to `skipped`.
 
     Raises
     ------
@@ -145,7 +148,7 @@ def _find_images(key: str, place: Path, skipped: list[str] | None = None) -> Ite
     """
     first: list[str] = []
     try:
-        for name in iterate_files(str(place)):
+        for name in iterate_files(str(directory)):
             if not name.lower().endswith(EXTENSIONS):
                 if skipped is not None and "/" in name:
                     skipped.append(name)
@@ -155,25 +158,29 @@ def _find_images(key: str, place: Path, skipped: list[str] | None = None) -> Ite
             if len(first) not in _LAYOUTS or len(parts) != len(first):
                 layouts = " or ".join(_LAYOUTS.values())
                 wanted = layouts if parts is first else f"{_LAYOUTS[len(first)]} of {'/'.join(first)}"
-                raise ScenarioError(f"data.{key}: {place / name} does not fit the layout {wanted}; move or remove it")
+                raise ScenarioError(
+                    f"data.{key}: {directory / name} does not fit the layout {wanted}; move or remove it"
+                )
             yield parts
     except OSError as error:
         raise ScenarioError(f"data.{key}: {error.filename} cannot be listed: {error.strerror}") from error
     if not first:
-        raise ScenarioError(f"data.{key}: {place} holds no images ({', '.join(EXTENSIONS)})")
+        raise ScenarioError(f"data.{key}: {directory} holds no images ({', '.join(EXTENSIONS)})")
 
 
-def _list_labeled_images(key: str, place: Path, root: str) -> tuple[Array, Array, Array | None]:
-    """Return the path below `root`, the class and the client of each image. The clients are None for `class/file`."""
-    prefix = b"" if str(place) == root else os.fsencode(os.path.relpath(place, root) + "/")
+def _list_labeled_images(key: str, directory: Path, root: str) -> tuple[Array, Array, Array | None]:
+    """Return the paths (relative to `root`), classes and clients of a folder's images. The clients may be None."""
+    prefix = b"" if str(directory) == root else os.fsencode(os.path.relpath(directory, root) + "/")
     skipped: list[str] = []
     names, labels, owners = [], [], []
     shared: dict[str, Any] = {}  # One string per folder name, because there may be millions of files.
-    for *folders, file in _find_images(key, place, skipped):
+    for *folders, file in _find_images(key, directory, skipped):
         names.append(prefix + os.fsencode("/".join([*folders, file])))
         labels.append(shared.setdefault(folders[-1], folders[-1]))
         if len(folders) == 2:
             owners.append(shared.setdefault(folders[0], folders[0]))
     if skipped:
-        log.warning("data.%s: skipped %d files that are not images, such as %s", key, len(skipped), place / skipped[0])
+        log.warning(
+            "data.%s: skipped %d files that are not images, such as %s", key, len(skipped), directory / skipped[0]
+        )
     return np.array(names), np.array(labels), np.array(owners) if owners else None

@@ -17,22 +17,22 @@ from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.plugin import EXTENSION_POINT
 
 IID = Iid()
-"""The default partition."""
+"""The default partition, which assigns the examples to clients at random."""
 
 
 @cache
 def catalogue() -> dict[str, type[Partition]]:
-    """Return the config class of each partition by its `kind`."""
+    """Return the config class of each built-in partition, by its value of `data.partition.kind`."""
     return discover(__name__, __path__, "kind")
 
 
 def pool_partitions() -> Mapping[str, type[Dealing]]:
-    """Return the partitions that divide a pool of examples (all but `natural`), by their `kind`."""
+    """Return the config classes of the partitions that need no client ids (all but `natural`), by name."""
     return {kind: cls for kind, cls in catalogue().items() if issubclass(cls, Dealing)}
 
 
 AnyPoolPartition = Annotated[Dealing, OneOf("kind", pool_partitions, EXTENSION_POINT)]
-"""A partition that divides a pool of examples among the clients."""
+"""The type of `data.partition` for datasets without client ids: any partition except `natural`."""
 
 AnyPartition = Annotated[Partition, OneOf("kind", catalogue, EXTENSION_POINT)]
-"""Any partition, including `natural`, for data that may have client ids."""
+"""The type of `data.partition` for datasets that may have client ids. It includes `natural`."""

@@ -16,11 +16,11 @@ from fedsim.core.rng import stream
 
 Ints = npt.NDArray[np.int64]
 NOBODY = -1
-"""The owner of an example that no client gets."""
+"""The client index that marks an example which no client gets."""
 
 
 def group_by_owner(owners: Ints, clients: int) -> tuple[Ints, Ints]:
-    """Return (order, offsets): the example indices sorted by owner, and the start of each client in them, (N + 1,).
+    """Return the example indices sorted by client, and the offset at which each client's indices start.
 
     >>> group_by_owner(np.array([1, 0, 1]), clients=2)
     (array([1, 0, 2]), array([0, 1, 3]))
@@ -30,11 +30,11 @@ def group_by_owner(owners: Ints, clients: int) -> tuple[Ints, Ints]:
     return np.argsort(owners, kind="stable"), offsets
 
 
-def check_enough_examples(examples: int, clients: int, least: int) -> None:
-    """Raise ScenarioError if there are too few examples to give each client `least` of them."""
-    if examples < clients * least:
+def check_enough_examples(examples: int, clients: int, minimum: int) -> None:
+    """Raise ScenarioError if there are too few examples to give each client at least `minimum` of them."""
+    if examples < clients * minimum:
         raise ScenarioError(
-            f"data.clients: {clients} clients with at least {least} each need {clients * least} training examples, "
+            f"data.clients: {clients} clients need {clients * minimum} training examples (at least {minimum} each), "
             f"but there are only {examples}; use fewer clients"
         )
 
@@ -63,32 +63,35 @@ def assign_each_label(labels: Ints, seed: int, draw_shares: Callable[[int], npt.
 
 
 def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
-    """Divide `count` consecutive items among the clients in proportion to `shares`, and return each item's owner."""
-    places = (np.arange(count) + 0.5) / count  # Midpoints never fall on a boundary between equal shares.
+    """Divide `count` consecutive items among the clients in proportion to `shares`. Return each item's client."""
+    midpoints = (np.arange(count) + 0.5) / count  # Midpoints never fall on a boundary between equal shares.
     # The shares may sum to slightly less than 1, which would leave the last item without an owner.
-    return np.minimum(np.searchsorted(np.cumsum(shares), places, side="right"), len(shares) - 1).astype(np.int64)
+    return np.minimum(np.searchsorted(np.cumsum(shares), midpoints, side="right"), len(shares) - 1).astype(np.int64)
 
 
-def fill_small_clients(owners: Ints, clients: int, least: int, seed: int) -> Ints:
-    """Move random examples from the largest clients until each has `least`. The donors' final sizes differ by <= 1."""
+def fill_small_clients(owners: Ints, clients: int, minimum: int, seed: int) -> Ints:
+    """Move random examples from the largest clients to the smallest, until each client has at least `minimum`.
+
+    The final sizes of the clients that give up examples differ by at most one.
+    """
     counts = np.bincount(owners, minlength=clients)
-    missing = np.maximum(least - counts, 0)
+    missing = np.maximum(minimum - counts, 0)
     needed = int(missing.sum())
     if needed == 0:
         return owners
-    low, high = least, int(counts.max())  # Binary search for the highest size cap that frees enough examples.
+    low, high = minimum, int(counts.max())  # Binary search for the highest size cap that frees enough examples.
     while low < high:
         middle = (low + high + 1) // 2
         low, high = (middle, high) if np.maximum(counts - middle, 0).sum() >= needed else (low, middle - 1)
-    kept = np.minimum(counts, low)
-    spare = int((counts - kept).sum()) - needed
+    sizes = np.minimum(counts, low)
+    spare = int((counts - sizes).sum()) - needed
     # The cap frees `spare` examples too many, so some donors keep one more.
-    kept[np.flatnonzero(counts > low)[:spare]] += 1
+    sizes[np.flatnonzero(counts > low)[:spare]] += 1
 
     order = shuffle_within_groups(owners, seed, "partition.top_up")
     # The rank of each example within its client, in random order.
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
-    given = order[rank >= np.repeat(kept, counts)]
+    donated = order[rank >= np.repeat(sizes, counts)]
     moved = owners.copy()
-    moved[stream(seed, "partition.gifts").permutation(given)] = np.repeat(np.arange(clients), missing)
+    moved[stream(seed, "partition.gifts").permutation(donated)] = np.repeat(np.arange(clients), missing)
     return moved

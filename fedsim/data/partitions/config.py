@@ -1,4 +1,4 @@
-"""The base classes of the configurations under `data.partition`."""
+"""The base classes of partitions, which a scenario selects with `data.partition`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from fedsim.data.partitions.assignment import Ints
 
 @dataclass(frozen=True, kw_only=True)
 class Partition(ABC):
-    """Determines which client owns each example. Subclasses set `kind: Literal["..."]` to their name in a scenario."""
+    """The base class of partitions, which decide which client gets each training example.
+
+    A subclass declares its name in a scenario as `kind: Literal["..."]`.
+    """
 
     kind: str
     """The name that selects this partition."""
@@ -18,7 +21,10 @@ class Partition(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class Dealing(Partition):
-    """A partition that divides a pool of examples. Each goes to at most one client, and the seed fixes the result."""
+    """The base class of partitions that divide one pool of examples among the clients, such as IID or Dirichlet.
+
+    Each example goes to at most one client, and the seed determines the result.
+    """
 
     @property
     def by_label(self) -> bool:
@@ -27,11 +33,11 @@ class Dealing(Partition):
 
     @abstractmethod
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, (n,), or NOBODY (-1) for an example that is left out.
+        """Return the index of the client that gets each training example, or -1 for an example that is left out.
 
         Parameters
         ----------
-        labels : (n,) the label of each example. If the targets are not labels, the targets themselves, (n, ...).
+        labels : the label of each example. If the targets are not class labels, these are the targets themselves.
         clients : the number of clients.
         seed : the run's seed.
 
@@ -41,7 +47,10 @@ class Dealing(Partition):
         """
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels (n,) that the clients train on, given each example's owner. By default none changes."""
+        """Return the labels that the clients train on, which a partition may change to simulate concept shift.
+
+        `owners` holds the client of each example. By default, no label changes.
+        """
         return labels
 
     @property

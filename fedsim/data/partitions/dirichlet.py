@@ -1,4 +1,4 @@
-"""Label skew by Dirichlet draws."""
+"""The non-IID partition `dirichlet`, which draws each label's distribution over the clients from a Dirichlet."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class Dirichlet(Dealing):
 
     kind: Literal["dirichlet"] = "dirichlet"
     alpha: Annotated[float, Gt(0)]
-    """The concentration: 0.1 gives most clients one or two labels, and 100 is close to IID."""
+    """The Dirichlet concentration: 0.1 gives most clients one or two labels, and 100 is close to IID."""
     min_examples: Annotated[int, Ge(1)] = 1
-    """A client with fewer examples than this receives random examples from the largest clients."""
+    """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
     by_label = True
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         alphas = np.full(clients, self.alpha)
         owners = assign_each_label(

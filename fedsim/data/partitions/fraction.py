@@ -1,4 +1,4 @@
-"""Use only a random fraction of the training examples."""
+"""The partition `fraction`, which uses only a random fraction of the training examples."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ from fedsim.data.partitions.config import Dealing
 
 @dataclass(frozen=True, kw_only=True)
 class Fraction(Dealing):
-    """Divides round(share * n) random training examples with another partition. The other examples are not used.
+    """Uses a random fraction of the training examples, and divides them among the clients with another partition.
 
-    The test set is not reduced. For example, FedStale's experiments use a fifth of MNIST: `{kind: fraction, share: 0.2,
-    of: {kind: label_swap, share: 0.5}}`.
+    Of n examples, round(share * n) are used. The test set is not reduced. For example, FedStale's experiments use a
+    fifth of MNIST: `{kind: fraction, share: 0.2, of: {kind: label_swap, share: 0.5}}`.
     """
 
     kind: Literal["fraction"] = "fraction"
     share: Annotated[float, Gt(0), Le(1)]
     """The fraction of the training examples to use."""
     of: AnyPoolPartition = IID
-    """The partition that divides them among the clients."""
+    """The partition that divides the selected examples among the clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,); NOBODY for those that are left out."""
+        """Return the index of the client that gets each training example, or -1 for an example that is left out."""
         used = self._draw_used_examples(len(labels), seed)
         owners = np.full(len(labels), NOBODY, np.int64)
         owners[used] = self.of.owners(labels[used], clients, seed)
         return owners
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels (n,) that the clients train on."""
+        """Return the labels that the clients train on, after any changes that the inner partition `of` makes."""
         used = self._draw_used_examples(len(labels), seed)
-        kept = labels[used]
-        seen = self.of.relabelled(kept, owners[used], clients, seed)
-        if seen is kept:  # No label changed, so the array need not be copied.
+        original = labels[used]
+        changed = self.of.relabelled(original, owners[used], clients, seed)
+        if changed is original:  # No label changed, so the array need not be copied.
             return labels
         labels = labels.copy()
-        labels[used] = seen
+        labels[used] = changed
         return labels
 
     @property
     def by_label(self) -> bool:
-        """Whether the inner partition uses the labels."""
+        """Whether the inner partition `of` needs class labels."""
         return self.of.by_label
 
     @property

@@ -1,4 +1,7 @@
-"""Partitioners of flwr-datasets: `partition: {kind: "flwr_datasets.partitioner:DirichletPartitioner", alpha: 0.5}`."""
+"""Use a partitioner of Flower Datasets as `data.partition`.
+
+An example is `partition: {kind: "flwr_datasets.partitioner:DirichletPartitioner", alpha: 0.5}`.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +32,17 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     `num_partitions` is set to the number of clients, and the labels are passed in the column `partition_by` (default
     `label`). Unless a seed is given, it is derived from the run's seed. Examples in no partition are left out.
     """
-    options, named = read_plugin_options(extension_point, plugin_ref, without=("num_partitions",))
-    ours = {"partition_by": "label", "seed": None}
-    passed = tuple(replace(one, default=ours.get(one.name, one.default)) for one in options)
+    options, count_parameters = read_plugin_options(extension_point, plugin_ref, without=("num_partitions",))
+    defaults = {"partition_by": "label", "seed": None}
+    passed = tuple(replace(option, default=defaults.get(option.name, option.default)) for option in options)
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
-        given = self.options()
-        if "seed" in given and given["seed"] is None:
-            given["seed"] = digest(seed, "partition.flwr_datasets") % 2**31
+        arguments = self.options()
+        if "seed" in arguments and arguments["seed"] is None:
+            arguments["seed"] = digest(seed, "partition.flwr_datasets") % 2**31
         with running_user_code(str(plugin_ref.text), seed):
-            partitioner = plugin_ref.target(**given, **dict.fromkeys(named, clients))
-            columns = {given.get("partition_by", "label"): labels, ROW: np.arange(len(labels))}
+            partitioner = plugin_ref.target(**arguments, **dict.fromkeys(count_parameters, clients))
+            columns = {arguments.get("partition_by", "label"): labels, ROW: np.arange(len(labels))}
             partitioner.dataset = import_module("datasets").Dataset.from_dict(columns)
             count = partitioner.num_partitions
             parts = [np.asarray(partitioner.load_partition(part)[ROW], np.int64) for part in range(count)]
@@ -48,10 +51,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         owners = np.full(len(labels), NOBODY, np.int64)
         for client, rows in enumerate(parts):
             if not len(rows):
-                raise PluginError(f"{plugin_ref.text}: client {client} gets no example")
+                raise PluginError(f"{plugin_ref.text}: client {client} gets no example; use fewer clients")
             owners[rows] = client
         return owners
 
-    looks = any(option.name == "partition_by" for option in options)
-    methods = {"owners": assign_owners, "by_label": property(lambda self: looks)}
+    needs_labels = any(option.name == "partition_by" for option in options)
+    methods = {"owners": assign_owners, "by_label": property(lambda self: needs_labels)}
     return build_plugin_config(extension_point, plugin_ref, "kind", Dealing, options=passed, methods=methods)

@@ -1,4 +1,4 @@
-"""The IID partition."""
+"""The IID partition, which assigns the examples to clients uniformly at random."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Iid(Dealing):
     kind: Literal["iid"] = "iid"
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, 1)
         owners = np.empty(len(labels), np.int64)
         owners[stream(seed, "partition.iid").permutation(len(labels))] = np.arange(len(labels)) % clients

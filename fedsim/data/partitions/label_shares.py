@@ -1,4 +1,4 @@
-"""Label skew with nearly equal client sizes."""
+"""The non-IID partition `label_shares`: Dirichlet label skew with nearly equal client sizes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from fedsim.data.partitions.config import Dealing
 
 @dataclass(frozen=True, kw_only=True)
 class LabelShares(Dealing):
-    """Label skew with nearly equal sizes: each client draws label shares, and each label is divided in proportion.
+    """Label skew with nearly equal client sizes: each client draws its label proportions from a Dirichlet.
 
     Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
-    and their code. Client i draws kappa_i ~ Dirichlet(alpha 1_C). Of the n_c examples of label c, in random order,
-    clients 1..i get the first round(n_c (kappa_1c + ... + kappa_ic) / (kappa_1c + ... + kappa_Nc)).
+    and their code. With N clients and C classes, client i draws kappa_i ~ Dirichlet(alpha 1_C). Of the n_c examples of
+    label c, in random order, clients 1..i get
+    the first round(n_c (kappa_1c + ... + kappa_ic) / (kappa_1c + ... + kappa_Nc)).
 
     Each kappa_i sums to 1, so the sizes are close to n / N. On CIFAR-10 with N = 250 and alpha = 0.1 they range from
     about 150 to 280, whereas `dirichlet` gives 1 to about 1,500.
@@ -32,14 +33,14 @@ class LabelShares(Dealing):
 
     kind: Literal["label_shares"] = "label_shares"
     alpha: Annotated[float, Gt(0)]
-    """The concentration: 0.1 gives most clients one or two labels, and 100 is close to IID."""
+    """The Dirichlet concentration: 0.1 gives most clients one or two labels, and 100 is close to IID."""
     min_examples: Annotated[int, Ge(1)] = 1
-    """A client with fewer examples than this receives random examples from the largest clients."""
+    """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
     by_label = True
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         classes = int(labels.max()) + 1
         shares = stream(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
@@ -54,18 +55,18 @@ class LabelShares(Dealing):
 
 
 def divide_by_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
-    """Return the client of each example (n,), dividing each label in proportion to its column of `shares` (N, C).
+    """Return each example's client, dividing each label in proportion to its column of `shares` (clients, classes).
 
     `order` lists the examples sorted by label. A label whose shares have all underflowed to zero is divided evenly.
     """
     totals = shares.sum(axis=0)
     shares = np.where(totals > 0, shares, 1.0)
-    upto = np.cumsum(shares, axis=0) / shares.sum(axis=0)  # (N, C)
-    upto[-1] = 1.0  # Otherwise rounding could leave the last example without an owner.
+    cumulative = np.cumsum(shares, axis=0) / shares.sum(axis=0)
+    cumulative[-1] = 1.0  # Otherwise rounding could leave the last example without an owner.
     owners = np.empty(len(labels), np.int64)
     start = 0
     for label, count in enumerate(np.bincount(labels, minlength=shares.shape[1]).tolist()):
-        ends = np.rint(count * upto[:, label]).astype(np.int64)
+        ends = np.rint(count * cumulative[:, label]).astype(np.int64)
         owners[order[start : start + count]] = np.repeat(np.arange(len(shares)), np.diff(ends, prepend=0))
         start += count
     return owners

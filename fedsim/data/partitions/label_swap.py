@@ -1,4 +1,4 @@
-"""Concept shift: two labels are swapped at some clients."""
+"""The partition `label_swap`, which simulates concept shift by swapping two labels at some clients."""
 
 from __future__ import annotations
 
@@ -18,31 +18,32 @@ from fedsim.data.partitions.config import Dealing
 
 @dataclass(frozen=True, kw_only=True)
 class LabelSwap(Dealing):
-    """Swaps two labels at round(share * N) of the clients. Another partition divides the examples.
+    """Simulates concept shift by swapping two labels at a fraction of the clients. `of` divides the examples.
 
     This is the heterogeneity in Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning",
     ECAI 2024: the same images have different labels at different clients. The labels are also swapped in these clients'
-    own test examples (`test_per_client`), but not in the global test set.
+    local test sets (`test_per_client`), but not in the global test set. Of N clients, round(share * N) swap labels.
     """
 
     kind: Literal["label_swap"] = "label_swap"
     share: Annotated[float, Ge(0), Le(1)]
     """The fraction of the clients at which two labels are swapped."""
     labels: tuple[Annotated[int, Ge(0)], Annotated[int, Ge(0)]] | None = None
-    """The two labels, counted from 0. If null, each of these clients draws its own pair."""
+    """The two labels to swap, counted from 0. If null, each affected client draws its own pair."""
     who: Literal["drawn", "first", "last"] = "drawn"
-    """Which clients swap: random ones, or those with the lowest or highest ids, to correlate with participation."""
+    """Which clients swap labels: random ones (`drawn`), or those with the lowest or highest ids. The last two choices
+    can correlate the swap with participation."""
     of: AnyPoolPartition = IID
     """The partition that divides the examples among the clients."""
 
     by_label = True
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         return self.of.owners(labels, clients, seed)
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels (n,) that the clients train on.
+        """Return the labels of all examples, with two labels swapped at the selected clients.
 
         Raises
         ------
@@ -53,13 +54,13 @@ class LabelSwap(Dealing):
         if classes < 2:
             raise ScenarioError("data.partition.kind: label_swap needs two labels to swap, but the data has only one")
         if self.labels is not None and max(self.labels) >= classes:
-            text = f"label {max(self.labels)} does not exist (0 to {classes - 1})"
+            text = f"label {max(self.labels)} does not exist; choose labels from 0 to {classes - 1}"
             raise ScenarioError(f"data.partition.labels: {text}")
-        seen = np.tile(np.arange(classes), (clients + 1, 1))  # The last row is for examples without an owner.
+        label_maps = np.tile(np.arange(classes), (clients + 1, 1))  # The last row is for examples without a client.
         for client in self.swapped(clients, seed).tolist():
             first, second = self.labels or self._draw_pair(client, classes, seed)
-            seen[client, [first, second]] = second, first
-        return seen[np.where(owners == NOBODY, clients, owners), labels]
+            label_maps[client, [first, second]] = second, first
+        return label_maps[np.where(owners == NOBODY, clients, owners), labels]
 
     def swapped(self, clients: int, seed: int) -> Ints:
         """Return the clients at which two labels are swapped, in ascending order.
@@ -78,7 +79,7 @@ class LabelSwap(Dealing):
         return self.of.least
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) if the two labels are the same."""
+        """Yield a (scenario key, error message) pair if the two labels to swap are the same."""
         if self.labels is not None and self.labels[0] == self.labels[1]:
             yield "labels", f"give two different labels, got {self.labels[0]} twice"
 

@@ -24,5 +24,5 @@ class Natural(Partition):
     """The column or array that holds each example's client id."""
 
     def number(self, values: npt.NDArray[Any]) -> Ints:
-        """Return the client of each example, shape (n,), from the column's values."""
+        """Convert the client id of each example to a client index, by numbering the distinct ids in sorted order."""
         return np.unique(values, return_inverse=True)[1].reshape(-1).astype(np.int64)

@@ -1,4 +1,7 @@
-"""Custom partitions: a user's `owners(labels, clients, seed)`, as a function or as a method of a class."""
+"""Custom partitions: a user's function or class that assigns each training example to a client.
+
+The function, or the class's method `owners`, is called with `(labels, clients, seed)`.
+"""
 
 from __future__ import annotations
 
@@ -32,51 +35,54 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     owners = getattr(target, "owners", None) if is_class or not inspect.isroutine(target) else target
     if not callable(owners):
         raise build_mismatch_error(extension_point, plugin_ref)
-    ready = not is_class and owners is not target  # An existing instance.
-    options, named = (
+    is_instance = not is_class and owners is not target
+    options, argument_names = (
         ((), frozenset[str]())
-        if ready
+        if is_instance
         else read_plugin_options(extension_point, plugin_ref, without=() if is_class else GIVEN)
     )
     try:
         if owners is not target:
             inspect.signature(owners).bind(*([None] if is_class else []), *GIVEN)
-        elif not {"labels", "clients"} <= named:
+        elif not {"labels", "clients"} <= argument_names:
             raise TypeError
     except TypeError:
-        given = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
+        signature = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has the signature {given}, but fedsim calls it with ({', '.join(GIVEN)})"
+            extension_point,
+            plugin_ref,
+            f"has the signature {signature}, but fedsim calls it with ({', '.join(GIVEN)})",
         ) from None
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         values = dict(zip(GIVEN, (labels, clients, seed), strict=True))
         with running_user_code(str(plugin_ref.text), seed):
             if owners is target:
-                found = target(**{name: values[name] for name in named}, **self.options())
+                assignment = target(**{name: values[name] for name in argument_names}, **self.options())
             else:
-                dealer = target(**self.options()) if is_class else plugin_ref.copy_target()
-                found = dealer.owners(labels, clients, seed)
-        return _check_owners(found, len(labels), clients, plugin_ref)
+                partitioner = target(**self.options()) if is_class else plugin_ref.copy_target()
+                assignment = partitioner.owners(labels, clients, seed)
+        return _check_owners(assignment, len(labels), clients, plugin_ref)
 
     return build_plugin_config(
         extension_point, plugin_ref, "kind", Dealing, options=options, methods={"owners": assign_owners}
     )
 
 
-def _check_owners(found: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
-    """Validate the owners that user code returned: shape (n,), values 0 to clients - 1, and no empty client."""
-    owners = np.asarray(found)
+def _check_owners(assignment: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
+    """Check that a custom partition returned one valid client index per example, and left no client empty."""
+    owners = np.asarray(assignment)
     if owners.shape != (examples,) or owners.dtype.kind not in "iu":
         got = f"{owners.dtype} of shape {owners.shape}"
         raise PluginError(
-            f"{plugin_ref.text}: {plugin_ref.location}: owners must be whole numbers of shape ({examples},), got {got}"
+            f"{plugin_ref.text}: {plugin_ref.location}: must return one integer client index per example, "
+            f"shape ({examples},), got {got}"
         )
-    held = np.bincount(owners[(owners >= 0) & (owners < clients)], minlength=clients)
-    if held.sum() < examples:
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: owners must lie in 0 to {clients - 1}")
-    if not held.all():
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: client {int(np.argmin(held))} gets no example")
+    counts = np.bincount(owners[(owners >= 0) & (owners < clients)], minlength=clients)
+    if counts.sum() < examples:
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: client indices must be from 0 to {clients - 1}")
+    if not counts.all():
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: client {int(np.argmin(counts))} gets no example")
     return owners.astype(np.int64)
 
 

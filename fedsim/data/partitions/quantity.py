@@ -1,4 +1,4 @@
-"""Quantity skew: log-normal client sizes."""
+"""The partition `quantity`, which gives the clients different amounts of data, with log-normal sizes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class Quantity(Dealing):
     sigma: Annotated[float, Ge(0)] = 1.0
     """The standard deviation of the logarithm of a client's size; 0 gives equal sizes."""
     min_examples: Annotated[int, Ge(1)] = 1
-    """A client with fewer examples than this receives random examples from the largest clients."""
+    """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         logs = self.sigma * stream(seed, "partition.quantity").standard_normal(clients)
         sizes = np.exp(logs - logs.max())  # Only ratios matter, and a large sigma would overflow.

@@ -1,4 +1,4 @@
-"""Label skew by shards."""
+"""The non-IID partition `shards`, which gives each client a few shards of examples that are sorted by label."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Shards(Dealing):
     by_label = True
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.per_client)
         shards = clients * self.per_client
         # Each client id occurs `per_client` times.

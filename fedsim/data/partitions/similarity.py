@@ -29,18 +29,18 @@ class Similarity(Dealing):
     by_label = True
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,)."""
+        """Return the index of the client that gets each training example."""
         count = len(labels)
         check_enough_examples(count, clients, 1)
-        alike = round(self.share * count)
+        num_random = round(self.share * count)
         shuffled = stream(seed, "partition.similarity").permutation(count)
-        rest = np.ones(count, bool)
-        rest[shuffled[:alike]] = False
+        is_sorted = np.ones(count, bool)
+        is_sorted[shuffled[:num_random]] = False
         order = sort_by_label(labels, seed)
         ids = np.arange(clients)
-        block = (count - alike) // clients + (ids < (count - alike) % clients)
-        whole = count // clients + (ids < count % clients)
+        block_sizes = (count - num_random) // clients + (ids < (count - num_random) % clients)
+        sizes = count // clients + (ids < count % clients)
         owners = np.empty(count, np.int64)
-        owners[order[rest[order]]] = np.repeat(ids, block)
-        owners[shuffled[:alike]] = np.repeat(ids, whole - block)  # Fill the clients up to equal sizes.
+        owners[order[is_sorted[order]]] = np.repeat(ids, block_sizes)
+        owners[shuffled[:num_random]] = np.repeat(ids, sizes - block_sizes)  # Fill the clients up to equal sizes.
         return owners

@@ -17,9 +17,9 @@ from fedsim.data.partitions.config import Dealing
 
 @dataclass(frozen=True, kw_only=True)
 class TwoTier(Dealing):
-    """Label skew that correlates with speed: each label is divided between two tiers of clients, then within each.
+    """Label skew that correlates with client speed: fast and slow clients get different shares of each label.
 
-    The first round(share * N) clients are the fast tier, as in the `two_level` distribution of speeds and
+    Of N clients, the first round(share * N) are the fast tier, as in the `two_level` distribution of speeds and
     probabilities. Fast or often available clients therefore have different labels than the others. The fast tier's part
     of a label is drawn from Dirichlet(tilt * (share, 1 - share)), whose mean is `share`. Within a tier the label is
     divided by Dirichlet(alpha). With a large `tilt`, each tier has a `dirichlet` partition and speed is independent of
@@ -30,16 +30,18 @@ class TwoTier(Dealing):
     share: Annotated[float, Gt(0), Lt(1)] = 0.5
     """The fraction of the clients in the fast tier. They have the lowest ids."""
     alpha: Annotated[float, Gt(0)]
-    """The concentration within a tier: 0.1 gives most clients one or two labels, and 100 is close to IID."""
+    """The Dirichlet concentration among the clients of one tier (fast or slow): 0.1 gives most clients one or two
+    labels, and 100 is close to IID."""
     tilt: Annotated[float, Gt(0)] = 0.5
-    """The concentration between the tiers: if small, a label goes mostly to one tier; if large, both get all labels."""
+    """The Dirichlet concentration between the fast and the slow clients. If it is small, each label goes mostly to one
+    group. If it is large, both groups get all labels."""
     min_examples: Annotated[int, Ge(1)] = 1
-    """A client with fewer examples than this receives random examples from the largest clients."""
+    """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
     by_label = True
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,).
+        """Return the index of the client that gets each training example.
 
         Raises
         ------
@@ -48,7 +50,7 @@ class TwoTier(Dealing):
         check_enough_examples(len(labels), clients, self.min_examples)
         fast = round(self.share * clients)
         if not 0 < fast < clients:
-            text = f"{self.share:g} of {clients} clients leaves one tier empty; choose a share closer to 0.5"
+            text = f"{self.share:g} of {clients} clients leaves the fast or slow tier empty; use a share closer to 0.5"
             raise ScenarioError(f"data.partition.share: {text}")
 
         def draw_shares(label: int) -> Vector:

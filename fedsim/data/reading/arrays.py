@@ -39,12 +39,12 @@ def partition_arrays(
     Parameters
     ----------
     arrays : x and y; optionally x_test and y_test, and the column of the natural partition.
-    source, names : what errors call the origin of the arrays, and the names that they list as its content.
+    source, names : for error messages, the name of the file or function, and the names of all arrays in it.
     test_fraction : the share held out if there is no x_test; stratified by label, or by client if they are natural.
     divisor : the features are divided by it. uint8 features need one, even if it is 1.
     numbers : whether y holds regression targets even if all are whole. See `reading.targets`.
     tokens : whether int64 features may be token ids. They then stay int64, unless they are divided.
-    texts : (C,) the names of the labels 0 to C - 1, if the labels were text.
+    texts : the name of each class, if the labels were text.
 
     Raises
     ------
@@ -57,49 +57,51 @@ def partition_arrays(
         raise ScenarioError(f"data.{key}: {message}")
     divisor = divisor or 1.0
     tokens = tokens and divisor == 1.0
-    x, known = (
+    x, targets = (
         convert_features(source, arrays, "x", tokens=tokens),
         interpret_targets(source, arrays["y"], arrays.get("y_test"), numbers=numbers),
     )
-    y: Any = known.y
-    test = None if known.y_test is None else (convert_features(source, arrays, "x_test", tokens=tokens), known.y_test)
-    if isinstance(partition, Dealing) and partition.by_label and not known.labels:
-        kind = "rows of classes" if known.classes else "numbers"
+    y: Any = targets.y
+    test = (
+        None if targets.y_test is None else (convert_features(source, arrays, "x_test", tokens=tokens), targets.y_test)
+    )
+    if isinstance(partition, Dealing) and partition.by_label and not targets.labels:
+        kind = "sequences of classes" if targets.classes else "numbers"
         raise ScenarioError(
             f"data.partition.kind: {partition.kind} needs class labels, but the targets are {kind}; use iid or quantity"
         )
 
     train = np.arange(len(y))
     if isinstance(partition, Natural):
-        owners = partition.number(_read_column(source, arrays, partition.column))
-        found = int(owners.max()) + 1
-        if clients not in (None, found):
+        owners = partition.number(_read_client_ids(source, arrays, partition.column))
+        count = int(owners.max()) + 1
+        if clients not in (None, count):
             raise ScenarioError(
-                f"data.clients: {clients} given, but {column} in {source} has {found} distinct values; remove `clients`"
+                f"data.clients: {clients} given, but {column} in {source} has {count} distinct values; remove `clients`"
             )
-        clients = found
+        clients = count
         if test is None:
             train = hold_out_within(owners, test_fraction, seed)
             owners = owners[train]
-        partitioned = build_partitioned(x, y, owners, clients, known.classes, train=train, test=test, divisor=divisor)
+        partitioned = build_partitioned(x, y, owners, clients, targets.classes, train=train, test=test, divisor=divisor)
     else:
         if clients is None or not isinstance(partition, Dealing):
             raise ScenarioError(
-                f"data.clients: is needed by the {partition.kind} partition, unless each row names its client"
+                f"data.clients: is needed by the {partition.kind} partition; set it, or give each row a client id"
             )
         if test is None:
             # Regression targets are not stratified.
-            train = hold_out(y if known.labels else np.zeros(len(y), np.int64), test_fraction, seed)
+            train = hold_out(y if targets.labels else np.zeros(len(y), np.int64), test_fraction, seed)
         partitioned = partition_pool(
-            x, y, partition, clients, known.classes, seed=seed, train=train, test=test, divisor=divisor
+            x, y, partition, clients, targets.classes, seed=seed, train=train, test=test, divisor=divisor
         )
-    return replace(partitioned, values=known.values if texts is None else texts, has_masked_targets=known.masked)
+    return replace(partitioned, values=targets.values if texts is None else texts, has_masked_targets=targets.masked)
 
 
 def check_arrays(
     arrays: Mapping[str, Array | ArrayHeader], source: str, column: str | None, names: Iterable[str]
 ) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for arrays that are missing, or have a wrong type, shape or length.
+    """Yield (scenario key, error message) pairs for arrays that are missing, or have a wrong dtype or shape.
 
     Headers are enough, so this works before the arrays are read. `column` is the column of the natural partition.
     """
@@ -109,10 +111,10 @@ def check_arrays(
         yield "path", f"{source} lacks {' and '.join(missing)}; it holds {', '.join(names) or 'nothing'}"
     for name in needed:
         if name in arrays:
-            found = _check_features(arrays, name) if name.startswith("x") else _check_labels(arrays, name)
-            yield from (("path", f"{source}: {text}") for text in found)
+            messages = _check_features(arrays, name) if name.startswith("x") else _check_labels(arrays, name)
+            yield from (("path", f"{source}: {text}") for text in messages)
     if column is not None and column in arrays and "y" in arrays:
-        for text in _check_column(arrays, column, source):
+        for text in _check_client_ids(arrays, column, source):
             yield "partition.column", text
     if not missing and len(needed) == 4:
         x, x_test = arrays["x"], arrays["x_test"]
@@ -122,20 +124,20 @@ def check_arrays(
                 f"{source}: examples in x have shape {x.shape[1:]}, but those in x_test have {x_test.shape[1:]}",
             )
         if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_accepted():
-            text = "one `divide_by` cannot suit both; give both the same type"
+            text = "`divide_by` applies to both arrays, so give them the same type"
             yield "path", f"{source}: x has type {x.dtype}, but x_test has {x_test.dtype}: {text}"
 
 
 def scale_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for uint8 features, which need `divide_by`."""
+    """Yield a (scenario key, error message) pair if the features are uint8, which requires `data.divide_by`."""
     stored = [name for name in ("x", "x_test") if name in arrays and arrays[name].dtype == np.uint8]
     if stored and not is_accepted():
-        text = f"{source}: {' and '.join(stored)} in bytes (uint8): write `divide_by: 255` to train on numbers in"
+        text = f"{source}: found uint8 values in {' and '.join(stored)}; write `divide_by: 255` to train on numbers in"
         yield "divide_by", f"{text} [0, 1], or `divide_by: 1` to train on 0 to 255 as they are"
 
 
 def channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
-    """Return the channels-first shape if an example looks like an image with channels last, and None otherwise.
+    """If an example's shape looks like (height, width, channels), return it with channels first. Else return None.
 
     >>> channels_last((32, 32, 3)), channels_last((3, 32, 32)), channels_last((28, 28, 1))
     ((3, 32, 32), None, (1, 28, 28))
@@ -150,24 +152,24 @@ Layout = Literal["channels_first", "channels_last"]
 
 
 def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[str, Array]:
-    """Return the arrays with the channels of x and x_test first. Without a layout, they are unchanged.
+    """Move the channel axis of the images in `x` and `x_test` to the front if `layout` is `channels_last`.
 
     Raises
     ------
     ScenarioError : there is a layout, but the arrays are not images with three or four axes.
     """
-    found = dict(arrays)
+    converted = dict(arrays)
     for name in ("x", "x_test"):
         if layout is not None and name in arrays:
             for text in check_image_layout(arrays[name], name):
                 raise ScenarioError(f"data.layout: {text}")
             if layout == "channels_last" and arrays[name].ndim == 4:
-                found[name] = np.ascontiguousarray(np.moveaxis(arrays[name], -1, 1))
-    return found
+                converted[name] = np.ascontiguousarray(np.moveaxis(arrays[name], -1, 1))
+    return converted
 
 
 def check_image_layout(array: Array | ArrayHeader, name: str) -> Iterator[str]:
-    """Yield a message if an array does not hold images."""
+    """Yield an error message if `data.layout` is set for an array that does not hold images."""
     if array.ndim not in (3, 4):
         yield f"is for images, which have three or four axes, but {name} has the shape {array.shape}; remove it"
 
@@ -192,10 +194,10 @@ def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Itera
         )
         yield f"{name} should be integer labels or numbers, shape (n, ...), got {_describe_array(y)}{advice}"
     elif x is not None and x.ndim and len(y.shape) and x.shape[0] != y.shape[0]:
-        yield f"{x.shape[0]} examples but {y.shape[0]} labels in {name}"
+        yield f"there are {x.shape[0]} examples but {y.shape[0]} labels in {name}; give one label per example"
 
 
-def _check_column(arrays: Mapping[str, Array | ArrayHeader], name: str, source: str) -> Iterator[str]:
+def _check_client_ids(arrays: Mapping[str, Array | ArrayHeader], name: str, source: str) -> Iterator[str]:
     values, length = arrays[name], (arrays["y"].shape or (0,))[0]
     if values.dtype.hasobject:
         yield f"{source}: {_describe_python_objects(name, 'str')}"
@@ -209,7 +211,7 @@ def _describe_python_objects(name: str, kind: str) -> str:
 
 
 def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: bool) -> Features:
-    """Return the features for storage: uint8 and token ids unchanged, all else as float32.
+    """Convert a feature array to its stored form: uint8 and token ids are unchanged, and all else becomes float32.
 
     Arrays of shape (n,) and (n, height, width) get a second axis of size 1.
 
@@ -234,25 +236,25 @@ BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subt
 
 
 def find_imprecise_columns(x: Array) -> Any:
-    """Return for each column whether float32 would round nearly all its values to the same number.
+    """Return a boolean per column that says whether float32 would round nearly all its values to the same number.
 
     Values that differ only by float64 rounding error count as equal.
 
     >>> find_imprecise_columns(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
     array([ True, False, False])
     """
-    least, most = x.min(axis=0), x.max(axis=0)
+    low, high = x.min(axis=0), x.max(axis=0)
     with np.errstate(invalid="ignore"):  # infinity minus infinity
-        spread, size = most - least, np.maximum(abs(least), abs(most))
+        spread, size = high - low, np.maximum(abs(low), abs(high))
     return (spread < 1e-6 * size) & (spread > 1e-12 * size)
 
 
 def describe_nonfinite_value(name: str, row: int) -> str:
-    """Return the message for an array with a value that is not a finite float32."""
+    """Return the error message for a feature array that contains NaN or infinite values."""
     return f"{name} holds NaN or infinite numbers, first in row {row}; fill them, or leave such rows out"
 
 
-def _read_column(source: str, arrays: Mapping[str, Array], name: str) -> Array:
+def _read_client_ids(source: str, arrays: Mapping[str, Array], name: str) -> Array:
     values = arrays[name]
     row = _find_first_noninteger_row(values)
     if row is not None:

@@ -1,4 +1,4 @@
-"""Read CIFAR's Python batches, which are pickled arrays."""
+"""Read the Python version of CIFAR, whose batch files are pickled arrays."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedsim.system.safe_pickle import decode_key, load_safe_pickle
 
 
 def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
-    """Return images (n, 3, 32, 32) and labels (n,) of a python batch: `data` (n, 3072) and the list `label`.
+    """Return the images (examples, 3, 32, 32) and labels of a pickled CIFAR batch. `label` is the labels' key.
 
     Raises
     ------
@@ -24,11 +24,11 @@ def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArr
     except ScenarioError:
         raise
     except Exception as error:
-        raise ScenarioError(f"data.path: {path} cannot be read as a python batch of CIFAR: {error}") from error
-    held = {decode_key(key): value for key, value in content.items()} if isinstance(content, dict) else {}
-    data, labels = held.get("data"), held.get(label)
+        raise ScenarioError(f"data.path: {path} cannot be read as a pickled CIFAR batch: {error}") from error
+    entries = {decode_key(key): value for key, value in content.items()} if isinstance(content, dict) else {}
+    data, labels = entries.get("data"), entries.get(label)
     if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1:] != (3 * 32 * 32,):
-        raise ScenarioError(f"data.path: {path}: expected `data`, bytes of shape (n, 3072); it holds {sorted(held)}")
+        raise ScenarioError(f"data.path: {path}: needs a uint8 array `data` (n, 3072); it holds {sorted(entries)}")
     if not isinstance(labels, list) or len(labels) != len(data) or not all(type(one) is int for one in labels):
-        raise ScenarioError(f"data.path: {path}: expected `{label}`, a list of {len(data)} whole numbers")
+        raise ScenarioError(f"data.path: {path}: the entry `{label}` must be a list of {len(data)} integer labels")
     return data.reshape(-1, 3, 32, 32), np.array(labels, np.int64)

@@ -21,14 +21,14 @@ _CHUNK_BYTES = 1 << 22
 
 def find_first_nonfinite(path: Path, name: str) -> tuple[int, float] | None:
     """Return the row and value of the first number that is not a finite float32 (NaN, infinity, 1e39), or None."""
-    for start, values, row_of in _iterate_chunks(path, name):
+    for start, values, find_row in _iterate_chunks(path, name):
         if values.dtype.kind != "f":
             return None
         with np.errstate(over="ignore"):
             broken = ~np.isfinite(values.astype(np.float32))
         if broken.any():
-            place = int(np.flatnonzero(broken)[0])
-            return row_of(start + place), float(values[place])
+            index = int(np.flatnonzero(broken)[0])
+            return find_row(start + index), float(values[index])
     return None
 
 
@@ -43,13 +43,13 @@ def looks_like_pixels(path: Path, name: str) -> bool:
 
 
 def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[Any], Callable[[int], int]]]:
-    """Yield (flat index of the chunk, its values, a function from a flat index to its row), in file order."""
+    """Read an array from an .npz file in chunks. Yield (start index, values, function from index to row number)."""
     with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as member:
-        shape, by_column, dtype = read_npy_header(member)
+        shape, is_fortran_order, dtype = read_npy_header(member)
         rows, width = shape[0], max(1, int(np.prod(shape[1:], dtype=np.int64)))
 
-        def row_of(place: int) -> int:
-            return place % rows if by_column else place // width  # In Fortran order, the row varies fastest.
+        def find_row(index: int) -> int:
+            return index % rows if is_fortran_order else index // width  # In Fortran order, the row varies fastest.
 
         start = 0
         while start * dtype.itemsize < MOST:
@@ -57,5 +57,5 @@ def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[An
             values = np.frombuffer(content, dtype, count=len(content) // dtype.itemsize)
             if not len(values):
                 return
-            yield start, values, row_of
+            yield start, values, find_row
             start += len(values)

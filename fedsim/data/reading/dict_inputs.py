@@ -18,21 +18,21 @@ from fedsim.plugins.errors import InvalidPluginError
 
 Array = npt.NDArray[Any]
 Part = tuple[Mapping[str, Any], Any]
-"""Some examples: their inputs by name, and their targets."""
+"""One set of examples, such as a training set: a dict of input arrays, and the targets."""
 Convert = Callable[[Mapping[str, Any], Any], tuple[Any, Any]]
 
 LARGEST_EXACT = 2**24
 """float32 holds every integer up to this size."""
 
 
-def pack_dict_inputs(found: Any, columns: ColumnNames) -> tuple[Any, InputFields | None]:
-    """Replace every dict of inputs in the result of a custom dataset by one array.
+def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields | None]:
+    """Pack each dict of input arrays that a custom dataset returned into a single array, with one row per example.
 
     All parts (training set, test set, clients) are padded to the same length.
 
     Returns
     -------
-    The result in a form that `convert_dataset` reads, and its fields. Without dict inputs, `found` and None.
+    The result in a form that `convert_dataset` reads, and its fields. Without dict inputs, `data` and None.
 
     Raises
     ------
@@ -44,16 +44,16 @@ def pack_dict_inputs(found: Any, columns: ColumnNames) -> tuple[Any, InputFields
         parts.append((inputs, targets))
         return inputs, targets
 
-    _convert_parts(found, columns, collect)
+    _convert_parts(data, columns, collect)
     if not parts:
-        return found, None
+        return data, None
     packed, fields = pack_parts(parts)
     remaining = iter(packed)
-    return _convert_parts(found, columns, lambda inputs, targets: next(remaining)), fields
+    return _convert_parts(data, columns, lambda inputs, targets: next(remaining)), fields
 
 
 def pack_parts(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array, Array]], InputFields]:
-    """Return x (n, W) and y of each part, and the fields of a row of x.
+    """Pad and concatenate dicts of input arrays. Return (x, y) for each set of examples, and the layout of a row.
 
     Sequences are padded on the right: `input_ids` with `pad_id`, targets with -100, and all else with 0.
 
@@ -71,20 +71,24 @@ def pack_parts(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array
     rows = {name: [_read_rows(name, inputs[name]) for inputs, _ in parts] for name in names}
     if ATTENTION_MASK not in rows and len(set(_find_lengths(rows.get("input_ids", ())))) > 1:
         rows[ATTENTION_MASK] = [[np.ones(len(row), np.int64) for row in part] for part in rows["input_ids"]]
-    arrays = {name: _pad_parts(name, each, pad_id if name == "input_ids" else 0) for name, each in rows.items()}
+    arrays = {name: _pad_parts(name, per_part, pad_id if name == "input_ids" else 0) for name, per_part in rows.items()}
     targets = _pad_parts("y", [_read_rows("y", y, text=True) for _, y in parts], IGNORE_INDEX)
-    for name, each in arrays.items():
-        for array, y in zip(each, targets, strict=True):
+    for name, per_part in arrays.items():
+        for array, y in zip(per_part, targets, strict=True):
             if len(array) != len(y):
                 raise InvalidPluginError(f"{name} has {len(array)} rows, but y has {len(y)}")
-    fields = tuple(InputField(name, each[0].shape[1:], _choose_dtype(each)) for name, each in arrays.items())
+    fields = tuple(
+        InputField(name, per_part[0].shape[1:], _choose_dtype(per_part)) for name, per_part in arrays.items()
+    )
     dtype = np.float32 if any(field.dtype == "float32" for field in fields) else np.int64
     for field in fields:
         exact = dtype == np.int64 or field.dtype != "int64"
         if not exact and max(np.abs(part).max() for part in arrays[field.name]) > LARGEST_EXACT:
-            raise InvalidPluginError(f"{field.name} has integers above 2^24, which cannot be stored beside floats")
+            raise InvalidPluginError(f"{field.name} has integers too large for float32, so all inputs must be integers")
     x = [
-        np.concatenate([each[k].reshape(len(y), -1) for each in arrays.values()], axis=1, dtype=dtype, casting="unsafe")
+        np.concatenate(
+            [per_part[k].reshape(len(y), -1) for per_part in arrays.values()], axis=1, dtype=dtype, casting="unsafe"
+        )
         for k, y in enumerate(targets)
     ]
     padded = _ends_in_padding(arrays.get(ATTENTION_MASK, ()), targets)
@@ -96,25 +100,25 @@ def is_dict_of_inputs(value: Any) -> bool:
     return isinstance(value, Mapping) and bool(value) and not {"x", "train", "dataset"} & {*value}
 
 
-def _convert_parts(found: Any, columns: ColumnNames, convert: Convert) -> Any:
-    """Return `found` with `convert` applied to each pair of a dict of inputs and its targets."""
-    if isinstance(found, list):
-        return [_convert_parts(part, columns, convert) for part in found]
-    if isinstance(found, tuple):
-        if len(found) in (2, 4) and all(map(is_dict_of_inputs, found[::2])) and not _is_tokenized(found[1], columns):
-            return tuple(one for x, y in zip(found[::2], found[1::2], strict=True) for one in convert(x, y))
-        return tuple(_convert_parts(part, columns, convert) if _holds_parts(part) else part for part in found)
-    if _is_tokenized(found, columns):
-        return _convert_tokenized(found, columns, convert)
-    if not isinstance(found, Mapping):
-        return found
+def _convert_parts(data: Any, columns: ColumnNames, convert: Convert) -> Any:
+    """Return a copy of nested user data with `convert` applied to each pair of an input dict and its targets."""
+    if isinstance(data, list):
+        return [_convert_parts(part, columns, convert) for part in data]
+    if isinstance(data, tuple):
+        if len(data) in (2, 4) and all(map(is_dict_of_inputs, data[::2])) and not _is_tokenized(data[1], columns):
+            return tuple(value for x, y in zip(data[::2], data[1::2], strict=True) for value in convert(x, y))
+        return tuple(_convert_parts(part, columns, convert) if _holds_parts(part) else part for part in data)
+    if _is_tokenized(data, columns):
+        return _convert_tokenized(data, columns, convert)
+    if not isinstance(data, Mapping):
+        return data
     result = {
-        key: _convert_parts(one, columns, convert) if key in ("train", "test") and _holds_parts(one) else one
-        for key, one in found.items()
+        key: _convert_parts(value, columns, convert) if key in ("train", "test") and _holds_parts(value) else value
+        for key, value in data.items()
     }
     for x, y in (("x", "y"), ("x_test", "y_test")):
-        if isinstance(found.get(x), Mapping) and found[x] and y in found:
-            result[x], result[y] = convert(found[x], found[y])
+        if isinstance(data.get(x), Mapping) and data[x] and y in data:
+            result[x], result[y] = convert(data[x], data[y])
     return result
 
 
@@ -141,17 +145,17 @@ def _is_tokenized(value: Any, columns: ColumnNames) -> bool:
 
 
 def _convert_tokenized(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
-    held = _list_columns(table)
-    names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in held]
+    available = _list_columns(table)
+    names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in available]
     client = columns.client or (None if is_hub(table) else CLIENT)
-    wanted = [*names, _find_label(table, columns), *([client] if client in held else [])]
+    wanted = [*names, _find_label(table, columns), *([client] if client in available else [])]
     read = table.select_columns(wanted).with_format(None)[:] if is_hub(table) else table
     x, y = convert({name: read[name] for name in names}, read[wanted[len(names)]])
-    return {"x": x, "y": y} | ({CLIENT: read[client]} if client in held else {})
+    return {"x": x, "y": y} | ({CLIENT: read[client]} if client in available else {})
 
 
 def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:
-    """Return an array (n, ...), or a list of sequences if their lengths differ. `text` allows text."""
+    """Return a value as one array, or as a list of arrays if its rows differ in length. `text` allows strings."""
     try:
         array = as_array(value) if is_array(value) else None
         if array is None or array.dtype.hasobject:
@@ -160,18 +164,20 @@ def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Arr
     except (ValueError, TypeError) as error:
         raise InvalidPluginError(f"{name} is not an array: {' '.join(str(error).split())}") from error
     checked = rows if array is None else [array]
-    if not checked or any(not one.ndim or one.dtype.kind not in ("fiubU" if text else "fiub") for one in checked):
+    if not checked or any(
+        not row_array.ndim or row_array.dtype.kind not in ("fiubU" if text else "fiub") for row_array in checked
+    ):
         raise InvalidPluginError(f"{name} must be an array of numbers, or a list of sequences of numbers")
     return rows if array is None else array
 
 
 def _find_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
-    """Return the row lengths: one per row for a list, and a single one for an array."""
+    """Return the sequence lengths in some arrays or lists of rows. An array contributes only one length."""
     return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
 
 
 def _pad_parts(name: str, parts: Sequence[Array | list[Array]], fill: int) -> list[Array]:
-    """Return the parts as arrays whose rows all have the length of the longest row."""
+    """Pad all sequences in several sets of examples with `fill`, to the length of the longest sequence."""
     if not all(len(part) for part in parts):
         raise InvalidPluginError(f"{name} has no rows")
     if len({(part[0].ndim, part[0].shape[1:]) for part in parts}) > 1:
@@ -186,8 +192,8 @@ def _pad_parts(name: str, parts: Sequence[Array | list[Array]], fill: int) -> li
         if (fill == IGNORE_INDEX and kind.kind != "i") or any(row.shape[1:] != part[0].shape[1:] for row in part):
             raise InvalidPluginError(f"the rows of {name} have different shapes and cannot be padded")
         padded.append(np.full((len(part), max(lengths), *part[0].shape[1:]), fill, kind))
-        for place, row in enumerate(part):
-            padded[-1][place, : len(row)] = row
+        for index, row in enumerate(part):
+            padded[-1][index, : len(row)] = row
     return padded
 
 

@@ -12,20 +12,20 @@ from typing import Any, Protocol
 from fedsim.core import ScenarioError
 
 MOST = 1 << 28
-"""Validation reads files up to this total size, to check whether they are damaged."""
+"""Scenario validation checks a dataset's files for damage only if they have at most this many bytes in total."""
 
 
 class InFiles(Hashable, Protocol):
     """A hashable dataset config that can read its files without partitioning them."""
 
     def arrays(self, folder: str) -> Any:
-        """Return the content of the files. Raise ScenarioError if one is damaged."""
+        """Return the content of the dataset's files. Raise ScenarioError if a file is damaged."""
 
 
-def check_file_integrity(data: InFiles, folder: str, files: Sequence[Path], most: int = MOST) -> Iterator[str]:
-    """Yield a message if a file is damaged. Files larger than `most` bytes in total are checked by the run."""
+def check_file_integrity(data: InFiles, folder: str, files: Sequence[Path], max_bytes: int = MOST) -> Iterator[str]:
+    """Yield an error message if a data file is damaged. Files with over `max_bytes` in total are not checked."""
     states = [path.stat() for path in files]
-    if sum(state.st_size for state in states) <= most:
+    if sum(state.st_size for state in states) <= max_bytes:
         yield from _find_read_errors(
             data, folder, tuple((state.st_ino, state.st_size, state.st_mtime_ns) for state in states)
         )
@@ -33,7 +33,7 @@ def check_file_integrity(data: InFiles, folder: str, files: Sequence[Path], most
 
 @lru_cache(maxsize=32)
 def _find_read_errors(data: InFiles, folder: str, _: tuple[tuple[int, int, int], ...]) -> tuple[str, ...]:
-    """Return the error of reading the files. It is cached by file state, because every run of a sweep validates."""
+    """Try to read a dataset's files, and return any error message. The result is cached until a file changes."""
     try:
         data.arrays(folder)
     except ScenarioError as error:
@@ -48,13 +48,13 @@ def check_files_exist(folder: Path, files: Mapping[str, Sequence[str]]) -> Itera
         kind = "is a file, not a folder" if folder.exists() else "does not exist"
         yield f"{folder} {kind}; expected a folder with {expected}"
         return
-    for what, names in files.items():
+    for description, names in files.items():
         if not any((folder / name).is_file() for name in names):
-            yield f"{what} not found in {folder}: expected {' or '.join(names[:2])}"
+            yield f"{description} not found in {folder}: expected {' or '.join(names[:2])}"
 
 
 def find_all(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
-    """Return the path of each of `files`. Raise a ScenarioError that names all missing files."""
+    """Return the path of each required data file in a folder. Raise a ScenarioError that lists all missing files."""
     problems = [f"data.path: {message}" for message in check_files_exist(folder, files)]
     if problems:
         raise ScenarioError("\n".join(problems))

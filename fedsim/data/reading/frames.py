@@ -1,4 +1,4 @@
-"""Convert a pandas frame to arrays. Errors name the column and the row."""
+"""Convert a pandas DataFrame to arrays of features, targets and client ids. Errors name the column and the row."""
 
 from __future__ import annotations
 
@@ -43,12 +43,19 @@ class ColumnNames:
 
 
 def convert_frame(
-    frame: pd.DataFrame, columns: ColumnNames, source: str, where: Callable[[int], str], key: str = "path"
+    frame: pd.DataFrame, columns: ColumnNames, source: str, describe_row: Callable[[int], str], key: str = "path"
 ) -> tuple[dict[str, Any], bool, tuple[str, ...]]:
-    """Return the arrays x, y and client, whether y holds regression targets, and the names of the features.
+    """Convert a pandas DataFrame to the arrays `x`, `y` and `client`. Text labels and client ids stay text.
 
-    Text labels and client ids stay text. Errors call the frame `source`, get the place of a row from `where`, and are
-    reported at `data.<key>`.
+    Parameters
+    ----------
+    source : the name of the DataFrame in error messages.
+    describe_row : returns the location of a row for error messages.
+    key : errors are reported at `data.<key>`.
+
+    Returns
+    -------
+    The arrays by name, whether `y` holds regression targets, and the names of the features.
 
     Raises
     ------
@@ -58,50 +65,50 @@ def convert_frame(
     for name in _find_duplicate_columns(frame.columns.tolist(), columns):
         raise ScenarioError(f"data.{key}: {source} has two columns called {name!r}; rename one")
     frame = with_float_decimals(frame.infer_objects())  # An object column may hold only numbers.
-    y, numbers = _read_targets(frame[columns.label], source, where)
-    names = _select_features(frame, columns, source, where, key)
+    y, numbers = _read_targets(frame[columns.label], source, describe_row)
+    names = _select_features(frame, columns, source, describe_row, key)
     arrays: dict[str, Any] = {"x": frame[names].to_numpy(np.float32), "y": y}
     if columns.client is not None:
-        arrays[CLIENT] = _read_client_ids(frame[columns.client], source, where)
+        arrays[CLIENT] = _read_client_ids(frame[columns.client], source, describe_row)
     return arrays, numbers, tuple(names)
 
 
 def _find_duplicate_columns(names: Sequence[Any], columns: ColumnNames) -> list[Any]:
     """Return the names of used columns that occur more than once."""
     used = {columns.label, columns.client, *(columns.features or names)}
-    found = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)
-    return [] if is_accepted() else [*found]
+    duplicates = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)
+    return [] if is_accepted() else [*duplicates]
 
 
 def _select_features(
-    frame: pd.DataFrame, columns: ColumnNames, source: str, where: Callable[[int], str], named: str
+    frame: pd.DataFrame, columns: ColumnNames, source: str, describe_row: Callable[[int], str], default_key: str
 ) -> list[str]:
     from pandas.api.types import is_string_dtype
 
     others = [name for name in frame.columns if name not in (columns.label, columns.client)]
     others = [name for name in others if not name.startswith(UNNAMED)]
     names = list(columns.features or (name for name in others if is_numeric(frame[name])))
-    left = () if columns.features else [n for n in others if is_string_dtype(frame[n]) or frame[n].dtype == object]
-    for name in left:
+    text_columns = (
+        () if columns.features else [n for n in others if is_string_dtype(frame[n]) or frame[n].dtype == object]
+    )
+    for name in text_columns:
         row, value, share = _find_first_text_cell(frame[name])
-        if share == 0 and not any(isinstance(one, str) for one in frame[name]) and frame[name].notna().any():
-            _reject_missing(frame[name], source, where, named)  # booleans with missing values
+        if share == 0 and not any(isinstance(cell, str) for cell in frame[name]) and frame[name].notna().any():
+            _reject_missing(frame[name], source, describe_row, default_key)  # booleans with missing values
         elif 0 < share < 0.5 and str(value).strip():
-            text = (
-                f"the column {name!r} of {source} mixes numbers and text; the first text is in {where(row)}: {value!r}"
-            )
-            raise ScenarioError(f"data.{named}: {text}; correct it, or list `features` without it")
+            text = f"the column {name!r} of {source} mixes numbers and text; the first text is in {describe_row(row)}"
+            raise ScenarioError(f"data.{default_key}: {text}: {value!r}; correct it, or list `features` without it")
         else:
-            _reject_formatted(frame[name], source, where, named, _WITH_UNIT)
+            _reject_formatted(frame[name], source, describe_row, default_key, _WITH_UNIT)
     if not names:
         raise ScenarioError(f"data.features: {source} has no column of numbers besides {columns.label}")
-    for place, name in enumerate(names):
-        key = named if columns.features is None else f"features.{place}"
+    for index, name in enumerate(names):
+        key = default_key if columns.features is None else f"features.{index}"
         if not is_numeric(frame[name]):
             row, value, _ = _find_first_text_cell(frame[name])
-            text = f"the column {name!r} of {source} holds text, first {value!r} in {where(row)}"
+            text = f"the column {name!r} of {source} holds text, first {value!r} in {describe_row(row)}"
             raise ScenarioError(f"data.{key}: {text}")
-        _reject_missing(frame[name], source, where, key)
+        _reject_missing(frame[name], source, describe_row, key)
         if find_imprecise_columns(frame[name].to_numpy(np.float64)) and not is_accepted():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {BLURRED}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
@@ -117,17 +124,17 @@ def _warn_dropped(source: str, names: tuple[str, ...]) -> None:
     )
 
 
-def _read_targets(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> tuple[Any, bool]:
-    """Return the targets, and whether they are regression targets."""
-    _reject_missing(column, source, where, "label")
+def _read_targets(column: pd.Series[Any], source: str, describe_row: Callable[[int], str]) -> tuple[Any, bool]:
+    """Return a DataFrame's label column as an array, and whether it holds regression targets."""
+    _reject_missing(column, source, describe_row, "label")
     if is_numeric(column):
         return column.to_numpy(), column.dtype.kind == "f"
-    _reject_formatted(column, source, where, "label")  # Units are allowed here, because "50%" can be a class.
+    _reject_formatted(column, source, describe_row, "label")  # Units are allowed here, because "50%" can be a class.
     return column.astype(str).to_numpy(str), False
 
 
-def _read_client_ids(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> Any:
-    _reject_missing(column, source, where, "client")
+def _read_client_ids(column: pd.Series[Any], source: str, describe_row: Callable[[int], str]) -> Any:
+    _reject_missing(column, source, describe_row, "client")
     if not is_numeric(column):
         return column.astype(str).to_numpy(str)
     values = column.to_numpy()
@@ -141,30 +148,32 @@ def is_numeric(column: pd.Series[Any]) -> bool:
     return bool(is_numeric_dtype(column.dtype)) and column.dtype.kind != "c"
 
 
-def _reject_missing(column: pd.Series[Any], source: str, where: Callable[[int], str], key: str) -> None:
+def _reject_missing(column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str) -> None:
     missing = np.flatnonzero(column.isna().to_numpy())
     if len(missing):
-        text = f"has {len(missing)} missing values, the first in {where(int(missing[0]))}; fill them or leave it out"
-        raise ScenarioError(f"data.{key}: the column {column.name!r} of {source} {text}")
+        text = f"has {len(missing)} missing values, the first in {describe_row(int(missing[0]))}"
+        raise ScenarioError(f"data.{key}: the column {column.name!r} of {source} {text}; fill them or drop the column")
 
 
-def _reject_formatted(column: pd.Series[Any], source: str, where: Callable[[int], str], key: str, *more: Any) -> None:
-    """Raise ScenarioError if most values are formatted numbers, or match one of the patterns `more`."""
-    texts = [(row, one.strip()) for row, one in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(one, str)]
-    found = [row for row, one in texts if any(pattern.fullmatch(one) for pattern in (_FORMATTED, *more))]
-    if len(found) > min(len(column), _SAMPLE_ROWS) / 2 and not is_accepted():
-        text = f"holds numbers that are written as text, first {column.iloc[found[0]]!r} in {where(found[0])}"
+def _reject_formatted(
+    column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str, *more: Any
+) -> None:
+    """Raise ScenarioError if a column mostly holds numbers as text, such as "1,501", or matches the patterns `more`."""
+    texts = [(row, cell.strip()) for row, cell in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(cell, str)]
+    rows = [row for row, cell in texts if any(pattern.fullmatch(cell) for pattern in (_FORMATTED, *more))]
+    if len(rows) > min(len(column), _SAMPLE_ROWS) / 2 and not is_accepted():
+        text = f"holds numbers that are written as text, first {column.iloc[rows[0]]!r} in {describe_row(rows[0])}"
         advice = "write them plainly, as 1501.5" + ("" if key == "label" else ", or list `features` without it")
         raise ScenarioError(f"data.{key}: the column {column.name!r} of {source} {text}; {advice}")
 
 
 def with_float_decimals(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return the frame with its `Decimal` columns, which come from Parquet, converted to floats."""
+    """Return a DataFrame with its `Decimal` columns, which come from Parquet files, converted to floats."""
     converted = {
         name: frame[name].astype(float)
         for name in frame.columns
         if frame[name].dtype == object
-        and all(one is None or isinstance(one, Decimal) for one in frame[name])
+        and all(cell is None or isinstance(cell, Decimal) for cell in frame[name])
         and frame[name].notna().any()
     }
     return frame.assign(**converted) if converted else frame
@@ -175,5 +184,5 @@ def _find_first_text_cell(column: pd.Series[Any]) -> tuple[int, Any, float]:
     from pandas import to_numeric
 
     wrong = np.flatnonzero((to_numeric(column, errors="coerce").isna() & column.notna()).to_numpy())
-    place = int(wrong[0]) if len(wrong) else 0
-    return place, column.iloc[place], len(wrong) / max(1, len(column))
+    index = int(wrong[0]) if len(wrong) else 0
+    return index, column.iloc[index], len(wrong) / max(1, len(column))

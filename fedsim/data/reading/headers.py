@@ -10,7 +10,7 @@ from typing import IO, Any
 
 import numpy as np
 
-# zipfile raises NotImplementedError for a compression that it does not know, RuntimeError for an encrypted member
+# zipfile raises NotImplementedError for an unknown compression, and RuntimeError for an encrypted file.
 UNREADABLE = (
     OSError,
     ValueError,
@@ -25,19 +25,19 @@ UNREADABLE = (
 
 @dataclass(frozen=True)
 class ArrayHeader:
-    """The type and shape of an array that has not been read."""
+    """The dtype and shape of an array in an .npz file, known without loading the array."""
 
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
 
     @property
     def ndim(self) -> int:
-        """The number of dimensions."""
+        """The number of dimensions of the array."""
         return len(self.shape)
 
 
 def read_array_headers(path: Path) -> dict[str, ArrayHeader]:
-    """Return the header of every array in an .npz file; raises one of `UNREADABLE` for a damaged file."""
+    """Return the dtype and shape of every array in an .npz file, without loading the arrays."""
     headers = {}
     with zipfile.ZipFile(path) as archive:
         for name in archive.namelist():

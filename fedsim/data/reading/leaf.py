@@ -1,4 +1,4 @@
-"""Read LEAF's JSON files (Caldas et al. 2018), which list users and their examples."""
+"""Read the JSON files of the LEAF benchmark (Caldas et al. 2018), which list users and their examples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fedsim.data.reading.files import read
 
 @dataclass(frozen=True)
 class LeafUsers:
-    """The users' names, x (n, size), y (n,), and for each example the index of its user."""
+    """The users of a LEAF dataset: their names, the features `x`, the labels `y`, and each example's user index."""
 
     names: tuple[str, ...]
     x: npt.NDArray[np.float32]
@@ -31,8 +31,10 @@ def json_files(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("*.json") if path.is_file()) if folder.is_dir() else []
 
 
-def read_users(files: Sequence[Path], size: int, classes: int, most: int | None = None) -> LeafUsers:
-    """Return the first `most` users (default: all), in file order. Files after the last such user are not read.
+def read_users(files: Sequence[Path], size: int, classes: int, max_users: int | None = None) -> LeafUsers:
+    """Read the examples of the first `max_users` users (default: all) from LEAF files, in file order.
+
+    Each example has `size` features. Files after the last such user are not read.
 
     Raises
     ------
@@ -46,9 +48,9 @@ def read_users(files: Sequence[Path], size: int, classes: int, most: int | None 
                 raise ScenarioError(f"data.path: {path}: user {name} is listed twice; remove the duplicate")
             names.append(name)
             parts.append((x, y))
-            if len(names) == most:
+            if len(names) == max_users:
                 break
-        if len(names) == most:
+        if len(names) == max_users:
             break
     if not names:
         raise ScenarioError(f"data.path: no user in {', '.join(map(str, files))} has an example")
@@ -58,16 +60,16 @@ def read_users(files: Sequence[Path], size: int, classes: int, most: int | None 
 
 
 def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.NDArray[np.float32], Ints]]:
-    """Yield the users of a file that have examples."""
+    """Yield the name, features and labels of each user in one LEAF file. Users without examples are skipped."""
     try:
         content: Any = json.loads(read(path))
         users = [(str(name), content["user_data"][name]) for name in content["users"]]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         reason = f"lacks {error}" if isinstance(error, KeyError) else str(error)
         raise ScenarioError(f"data.path: {path} is not a LEAF file ({{users, user_data}} in JSON): {reason}") from error
-    for name, held in users:
+    for name, examples in users:
         try:
-            x, y = np.asarray(held["x"], np.float32), np.asarray(held["y"])
+            x, y = np.asarray(examples["x"], np.float32), np.asarray(examples["y"])
         except (ValueError, KeyError, TypeError) as error:
             raise ScenarioError(
                 f"data.path: {path}: user {name}: x and y should be lists of numbers: {error}"

@@ -1,4 +1,4 @@
-"""`data.normalise`: standardize the features, channel by channel."""
+"""Standardize each channel of the features to zero mean and unit variance, for the key `data.normalise`."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from fedsim.data.partitioned import Features, Partitioned, standardize
 
 Vector = npt.NDArray[np.float64]
 
-_ROWS = 4096
+_CHUNK_ROWS = 4096
 """The number of examples that are converted to float64 at a time."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Statistics:
-    """Known means and standard deviations, for example from a paper, with one number per channel."""
+    """The mean and standard deviation of each input channel, with which the features are standardized."""
 
     mean: Annotated[tuple[float, ...], MinLen(1)]
-    """The means of the features after `divide_by`; for images, on the scale [0, 1]."""
+    """The mean of each channel, after the division by `divide_by`. For images, the scale is [0, 1]."""
     std: Annotated[tuple[Annotated[float, Gt(0)], ...], MinLen(1)]
-    """The standard deviations."""
+    """The standard deviation of each channel, on the same scale as `mean`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for lists of different lengths."""
+        """Yield a (scenario key, error message) pair if `mean` and `std` have different lengths."""
         if len(self.mean) != len(self.std):
             yield "std", f"must have as many entries as `mean` ({len(self.mean)}), got {len(self.std)}"
 
@@ -42,11 +42,11 @@ class Statistics:
 
 
 Normalise = Statistics | Literal["channel"] | None
-"""Given statistics, or `channel` for those of the training examples. None leaves the features unchanged."""
+"""The type of `data.normalise`: given statistics, `channel` to compute them from the training set, or None."""
 
 
-def normalize_data(data: Partitioned, how: Normalise) -> Partitioned:
-    """Return the data with the features (x - mean) / std, for training and test examples.
+def normalize_data(data: Partitioned, normalization: Normalise) -> Partitioned:
+    """Return client data whose training and test features are standardized per channel, as (x - mean) / std.
 
     A channel is the first axis of an example: a color of an image, or one feature of a vector. `channel` computes the
     mean and standard deviation (denominator n) over the training examples of all clients. A constant channel is divided
@@ -56,13 +56,13 @@ def normalize_data(data: Partitioned, how: Normalise) -> Partitioned:
     ------
     ScenarioError : the features are tokens, or the number of statistics differs from the number of channels.
     """
-    if how is None:
+    if normalization is None:
         return data
     if data.x.dtype == np.int64:
         raise ScenarioError("data.normalise: cannot be applied to token ids; remove it")
     channels = data.input_shape[0]
-    if isinstance(how, Statistics):
-        mean, std = how.to_arrays(channels)
+    if isinstance(normalization, Statistics):
+        mean, std = normalization.to_arrays(channels)
     else:
         mean, std = _measure_channels(data.x, data.order, data.divisor)
     shape = (channels, *[1] * (len(data.input_shape) - 1))
@@ -77,17 +77,17 @@ def normalize_data(data: Partitioned, how: Normalise) -> Partitioned:
 
 
 def _measure_channels(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tuple[Vector, Vector]:
-    """Return mean and standard deviation of each channel (c,) over the examples in `order`, in two passes."""
+    """Return the mean and the standard deviation of each channel, over the examples whose indices are in `order`."""
     channels, count = x.shape[1], max(1, len(order) * (x[0].size // x.shape[1]))
 
-    def total(of: Vector, power: int) -> Vector:
-        found = np.zeros(channels)
-        for first in range(0, len(order), _ROWS):
-            rows = x[order[first : first + _ROWS]].astype(np.float64).reshape(-1, channels, x[0].size // channels)
-            found += ((rows / divisor - of[:, None]) ** power).sum(axis=(0, 2))
-        return found
+    def sum_powers(center: Vector, power: int) -> Vector:
+        sums = np.zeros(channels)
+        for first in range(0, len(order), _CHUNK_ROWS):
+            rows = x[order[first : first + _CHUNK_ROWS]].astype(np.float64).reshape(-1, channels, x[0].size // channels)
+            sums += ((rows / divisor - center[:, None]) ** power).sum(axis=(0, 2))
+        return sums
 
-    mean = total(np.zeros(channels), 1) / count
-    std = np.sqrt(total(mean, 2) / count)
+    mean = sum_powers(np.zeros(channels), 1) / count
+    std = np.sqrt(sum_powers(mean, 2) / count)
     # The deviation of a constant channel is only rounding error.
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)

@@ -1,19 +1,19 @@
-"""Split a play by role. In Project Gutenberg's older texts, a line with the speaker's name precedes each speech."""
+"""Split a Shakespeare play into one text per role. In the source files, the speaker's name precedes each speech."""
 
 from __future__ import annotations
 
 import re
 
-_OPENS = re.compile(r"^(?:ACT|Act|INDUCTION|PROLOGUE)\b", re.MULTILINE)
-_DIRECTION = re.compile(r"\[[^\]]*\]")
+_FIRST_ACT = re.compile(r"^(?:ACT|Act|INDUCTION|PROLOGUE)\b", re.MULTILINE)
+_STAGE_DIRECTION = re.compile(r"\[[^\]]*\]")
 _HEADING = re.compile(
     r"(?:(?:ACT|SCENE|INDUCTION|PROLOGUE|EPILOGUE|THE END|ENTER|EXIT|EXEUNT|RE-ENTER)\b|[IVX]+\.?$)", re.IGNORECASE
 )
-_NAME = re.compile(r"(?:[A-Z][A-Za-z'&.-]*(?: [A-Za-z][A-Za-z'&.-]*){0,4}\.|[A-Z][A-Z'& -]+)")
+_SPEAKER_NAME = re.compile(r"(?:[A-Z][A-Za-z'&.-]*(?: [A-Za-z][A-Za-z'&.-]*){0,4}\.|[A-Z][A-Z'& -]+)")
 
 
 def collect_speeches(play: str) -> dict[str, str]:
-    r"""Return the text of each role: all its speeches, with the line breaks of the play.
+    r"""Return the text of each role in a play: all its speeches, with the original line breaks.
 
     A speech starts at a paragraph whose first line is a name (up to five words and a period, or capitals). It ends at
     the next name or heading. Text in brackets and text before the first act is left out.
@@ -21,16 +21,16 @@ def collect_speeches(play: str) -> dict[str, str]:
     >>> collect_speeches("Ann, a queen.\n\nACT I.\n\nAnn.\nWho is\nthere?\n\n[Exit.]\n\nHo!\n\nBOB\nI.\n")
     {'ANN': 'Who is\nthere?\nHo!', 'BOB': 'I.'}
     """
-    opens = _OPENS.search(play)
-    text = _DIRECTION.sub("", play[opens.start() :] if opens else "")
-    said: dict[str, list[str]] = {}
+    first_act = _FIRST_ACT.search(play)
+    text = _STAGE_DIRECTION.sub("", play[first_act.start() :] if first_act else "")
+    speeches: dict[str, list[str]] = {}
     role = None
     for paragraph in re.split(r"\n\s*\n", text):
         lines = [line.strip() for line in paragraph.splitlines() if line.strip()]
-        if len(lines) > 1 and _NAME.fullmatch(lines[0]) and not _HEADING.match(lines[0]):
+        if len(lines) > 1 and _SPEAKER_NAME.fullmatch(lines[0]) and not _HEADING.match(lines[0]):
             role = lines.pop(0).rstrip(".").upper()
         elif lines and _HEADING.match(lines[0]):
             role = None
         if role is not None:
-            said.setdefault(role, []).extend(lines)
-    return {role: "\n".join(lines) for role, lines in said.items()}
+            speeches.setdefault(role, []).extend(lines)
+    return {role: "\n".join(lines) for role, lines in speeches.items()}

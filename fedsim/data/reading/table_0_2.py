@@ -14,7 +14,7 @@ from fedsim.data.reading.table_file import is_parquet
 
 
 def read_as_release_0_2(path: Path, columns: ColumnNames) -> tuple[dict[str, Any], bool]:
-    """Return the arrays x, y and client, and whether y holds regression targets."""
+    """Read a table as fedsim 0.2 did. Return the arrays x, y and client, and whether y holds regression targets."""
     import pandas as pd
 
     try:

@@ -34,14 +34,14 @@ MAX_CATEGORIES = 1_000
 FEW_VALUES = 20
 """A column of numbers with at most this many distinct values may hold categories."""
 MAX_LISTED = 12
-"""The number of names that a message lists."""
+"""The maximum number of column names or labels that an error message lists."""
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
 """A number with a percent or currency sign, or a negative number as accountants write it."""
 _ID_NAME = re.compile(r"(?i:(^|[\s_.-])(id|index|row|no|nr)|^#)$|[a-z]I[dD]$")
 
 
 class ColumnError(ScenarioError):
-    """A table cannot be used. `key` is the key under `data` at which the error is reported."""
+    """A data table cannot be used for training. `key` is the key under `data` that the user should change."""
 
     def __init__(self, key: str, message: str) -> None:
         super().__init__(f"data.{key}: {message}")
@@ -53,11 +53,11 @@ class ColumnError(ScenarioError):
 
 @dataclass(frozen=True)
 class FeatureColumn:
-    """A feature column.
+    """One input column of a data table, with numbers or categories.
 
     Attributes
     ----------
-    values : (n,) float32 numbers, or indices into `categories`; NaN where a value is missing.
+    values : per row, float32 numbers, or indices into `categories`; NaN where a value is missing.
     categories : the distinct texts in sorted order; None for a column of numbers.
     """
 
@@ -68,11 +68,11 @@ class FeatureColumn:
 
 @dataclass(frozen=True)
 class LabelColumn:
-    """The label column, or the client column.
+    """The column of a data table that holds the labels, or the one that holds the client ids.
 
     Attributes
     ----------
-    values : (n,) numbers, or indices into `texts`; NaN where a value is missing.
+    values : per row, numbers, or indices into `texts`; NaN where a value is missing.
     texts : the distinct values in sorted order; None for a label column of numbers.
     has_decimals : whether any number is written with a decimal mark or an exponent.
     """
@@ -85,14 +85,14 @@ class LabelColumn:
 
 @dataclass(frozen=True)
 class ParsedTable:
-    """The rows of a table, followed by the rows of its test file.
+    """A data table parsed into features, labels and client ids. The rows of a separate test file come last.
 
     Attributes
     ----------
     client : has values only for the rows of the first file.
     num_main_rows : the number of rows from the first file.
     dropped : the reason for each column that is not used.
-    warnings : (key under `data`, message).
+    warnings : pairs of a key under `data` and a warning message.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -111,22 +111,25 @@ def format_names(names: Iterable[object]) -> str:
 
 def find_column(file: TableFile, name: str, key: str) -> int:
     """Return the index of a column. Raise ColumnError unless exactly one column has the name."""
-    found = matching_columns(file.names, name)
-    if len(found) > 1:
+    matches = matching_columns(file.names, name)
+    if len(matches) > 1:
         raise ColumnError("path", f"{file.path} has two columns called {name!r}; rename one")
-    if not found:
-        hint = did_you_mean(name, file.names) or f"; it has {format_names([one[:40] for one in file.names])}"
-        if file.lines is not None and any(normalize_number(one, "point") not in (None, "nan") for one in file.names):
+    if not matches:
+        hint = did_you_mean(name, file.names) or f"; it has {format_names([column[:40] for column in file.names])}"
+        if file.lines is not None and any(
+            normalize_number(column, "point") not in (None, "nan") for column in file.names
+        ):
             hint += "; if the file has no header, name its columns in `data.columns`"
         raise ColumnError(key, f"{file.path} has no column {name!r}{hint}")
-    return found[0]
+    return matches[0]
 
 
 @dataclass
 class TableParser:
-    """Turns a file, and optionally a test file, into a `ParsedTable`. The fields are the keys of `Table`.
+    """Parses a table file, and optionally a test file, into features, labels and client ids.
 
-    `texts` names the columns for a tokenizer by key. They replace the features, and need no label.
+    The fields are the options of the dataset `table`. `texts` maps the keys `text`, `prompt` and `response` to the
+    columns for a tokenizer. These columns replace the features, and need no label.
     """
 
     files: Sequence[TableFile]
@@ -139,7 +142,7 @@ class TableParser:
     _warnings: list[tuple[str, str]] = field(default_factory=list)
 
     def parse(self) -> ParsedTable:
-        """Return the table. Raise ColumnError or ReadError for the first problem."""
+        """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
         main = self.files[0]
         label_index = None if self.label is None else find_column(main, self.label, "label")
         client_index = None if self.client is None else find_column(main, self.client, "client")
@@ -154,7 +157,7 @@ class TableParser:
         features, dropped = (self._read_texts if self.texts else self._select_features)({label_index, client_index})
         keep = self._select_complete_rows(features, label, client)
         if not keep.all():
-            features = [replace(one, values=one.values[keep]) for one in features]
+            features = [replace(feature, values=feature.values[keep]) for feature in features]
             label = replace(label, values=label.values[keep])
             client = None if client is None else replace(client, values=client.values[keep[: main.num_rows]])
         self._check_one_hot_label(label, features)
@@ -162,7 +165,7 @@ class TableParser:
         return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings))
 
     def _read_column(self, index: int) -> Column:
-        """Return a column of the first file, followed by the column of the same name in the test file."""
+        """Return a column of the training file, followed by the column of the same name in the test file."""
         main, *others = self.files
         more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
         return reduce(Column.concatenate, more, main.column(index))
@@ -178,7 +181,7 @@ class TableParser:
         for key, name in self.texts.items():
             index = find_column(main, name, key)
             if index in taken:
-                raise ColumnError(key, f"{name} is already the label, the client or another text")
+                raise ColumnError(key, f"{name} is already used as the label, the client id or a text input")
             taken = taken | {index}
             cells = main.cells(index)
             for file in others:
@@ -188,7 +191,7 @@ class TableParser:
         return features, {name: "not named" for index, name in enumerate(main.names) if index not in taken}
 
     def _select_features(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
-        """Return the features, and the reason for each column that is not one."""
+        """Return the table's feature columns, and for each unused column the reason why it is not used."""
         main = self.files[0]
         others = [index for index in range(len(main.names)) if index not in taken]
         if isinstance(self.features, tuple):
@@ -197,7 +200,7 @@ class TableParser:
                 key = f"features.{position}"
                 index = find_column(main, name, key)
                 if index not in others:
-                    raise ColumnError(key, f"{name} is already the label, the client or a feature")
+                    raise ColumnError(key, f"{name} is already used as the label, the client id or a feature")
                 others.remove(index)
                 features.append(self._parse_feature(self._read_column(index), key))
             return features, {main.names[index]: "not among `features`" for index in others}
@@ -217,7 +220,7 @@ class TableParser:
                 features.append(
                     self._parse_feature(column if len(self.files) == 1 else self._read_column(index), "path")
                 )
-        advice = "`features: all`, or a list of `features`, one-hot encodes text columns"
+        advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
         if not features:
             raise ColumnError("features", f"{main.path} has no column of numbers besides {self.label}; {advice}")
         if dropped:
@@ -227,7 +230,7 @@ class TableParser:
         return features, dropped
 
     def _check_mostly_numeric(self, column: Column) -> str | None:
-        """Return a message if a column with text is probably meant as numbers."""
+        """Return an error message if a column that contains text was probably meant to be numeric, or else None."""
         cells, rows = column.cells(), np.flatnonzero(column.is_text)
         first = f"{_format_example_cell(column, int(rows[0]))} in {self._describe_row(int(rows[0]))}"
         with_unit = sum(bool(_WITH_UNIT.fullmatch(cells[row].strip())) for row in rows[:1000])
@@ -241,7 +244,7 @@ class TableParser:
 
     def _parse_feature(self, column: Column, key: str) -> FeatureColumn:
         if not column.is_text.any():
-            return self._numeric_feature(column, key)
+            return self._parse_numeric_feature(column, key)
         texts, codes = _find_distinct_cells(column.cells())
         problem = self._check_mostly_numeric(column)
         if problem is not None:
@@ -257,7 +260,7 @@ class TableParser:
         self._warn_spellings("features", f"values of the column {column.name!r}", categories, "correct the file")
         return FeatureColumn(column.name, values.astype(np.float32), categories)
 
-    def _numeric_feature(self, column: Column, key: str) -> FeatureColumn:
+    def _parse_numeric_feature(self, column: Column, key: str) -> FeatureColumn:
         with np.errstate(over="ignore"):
             values = column.values.astype(np.float32)
         for row in np.flatnonzero(np.isinf(values)).tolist():
@@ -300,23 +303,23 @@ class TableParser:
         if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
             row = int(is_text[codes].argmax())
             cell = _format_example_cell(column, row)
-            found = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row(row)}"
+            problem = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row(row)}"
             if not has_few_values(len(classes), len(codes)):
-                raise ColumnError("label", f"{found}; correct the cell")
-            self._warnings.append(("label", f"{found}, so each value is a class"))
+                raise ColumnError("label", f"{problem}; correct the cell")
+            self._warnings.append(("label", f"{problem}, so each value is a class"))
         if is_nearly_unique(len(classes), len(codes)):
-            found = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
+            problem = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
             advice = "choose a column of classes, or write numbers without units"
-            raise ColumnError("label", f"{found}, such as {classes[0][:40]!r}; {advice}")
-        for word in ("?", "NA"):  # UCI's tables and R write these for a missing value.
-            if word in classes:
-                advice = f"`rename_labels: {{{word!r}: ''}}` makes it a missing value"
-                self._warnings.append(("label", f"{word!r} is a class; {advice}"))
+            raise ColumnError("label", f"{problem}, such as {classes[0][:40]!r}; {advice}")
+        for placeholder in ("?", "NA"):  # UCI's tables and R write these for a missing value.
+            if placeholder in classes:
+                advice = f"`rename_labels: {{{placeholder!r}: ''}}` makes it a missing value"
+                self._warnings.append(("label", f"{placeholder!r} is a class; {advice}"))
         self._warn_spellings("label", "labels", classes, "`data.rename_labels` merges them")
         return LabelColumn(column.name, values, classes)
 
     def _parse_client_ids(self, column: Column) -> LabelColumn:
-        """Return the client ids. Whole numbers are compared as numbers, and all other ids as they are written."""
+        """Parse the column of client ids. Integers are compared as numbers, and all other ids as text."""
         texts, codes = _find_distinct_cells(column.cells())
         numbers = column.values[np.unique(codes, return_index=True)[1]]
         present = numbers[~np.isnan(numbers)]
@@ -326,11 +329,11 @@ class TableParser:
             return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = [
-            text if not is_whole else "" if np.isnan(number) else _whole_number(text, number)
+            text if not is_whole else "" if np.isnan(number) else _format_integer_id(text, number)
             for text, number in zip(texts, numbers, strict=True)
         ]
         ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
-        order = {one: (rank, len(one), one) for one, rank in zip(ids, ranks, strict=True)}
+        order = {client_id: (rank, len(client_id), client_id) for client_id, rank in zip(ids, ranks, strict=True)}
         names, values = _index_texts(ids, codes, order)
         return LabelColumn(column.name, values, names)
 
@@ -346,7 +349,7 @@ class TableParser:
     def _select_complete_rows(
         self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None
     ) -> Mask:
-        """Return the rows to keep under `missing`. A label, a client or a text is never imputed."""
+        """Return a mask of the rows to keep, given the policy for missing values. Only features are ever imputed."""
         columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
             ("label", label),
             *([("client", client)] if client else []),
@@ -354,17 +357,17 @@ class TableParser:
         if self.texts:
             columns += zip(self.texts, features, strict=True)
         elif self.missing != "impute":
-            columns += [("missing", one) for one in features]
+            columns += [("missing", feature) for feature in features]
         keep = np.ones(len(label.values), bool)
         for key, column in columns:
             rows = np.flatnonzero(np.isnan(column.values))
             if len(rows) and self.missing == "error":
-                found = f"has {len(rows):,} missing values, the first in {self._describe_row(int(rows[0]))}"
+                problem = f"has {len(rows):,} missing values, the first in {self._describe_row(int(rows[0]))}"
                 advice = "`data.missing: drop`" + (" or `data.missing: impute`" if key == "missing" else "")
-                raise ColumnError(key, f"the column {column.name!r} {found}; fill them, or set {advice}")
+                raise ColumnError(key, f"the column {column.name!r} {problem}; fill them, or set {advice}")
             keep[rows] = False
-        for file, kept in zip(self.files, np.split(keep, [self.files[0].num_rows]), strict=False):
-            if not kept.any():
+        for file, file_mask in zip(self.files, np.split(keep, [self.files[0].num_rows]), strict=False):
+            if not file_mask.any():
                 raise ColumnError("missing", f"every row of {file.path} has a missing value, so no row is left")
         if not keep.all():
             what = "a missing value" if self.missing == "drop" or self.texts else "a missing label or client"
@@ -376,12 +379,12 @@ class TableParser:
         if label.texts is not None or not np.array_equal(np.unique(label.values), [0, 1]):
             return
         is_one = label.values == 1
-        binary = (one for one in features if one.categories is None and not one.values[is_one].any())
-        others = [one for one in binary if np.array_equal(np.unique(one.values), [0, 1])]
-        if others and np.array_equal(sum(one.values for one in others), ~is_one):
-            names = format_names([repr(one.name) for one in others])
-            found = f"{label.name!r} and the features {names} are one-hot targets"
-            self._warnings.append(("label", f"{found}, so the features reveal the label; use one column of classes"))
+        binary = (feature for feature in features if feature.categories is None and not feature.values[is_one].any())
+        others = [feature for feature in binary if np.array_equal(np.unique(feature.values), [0, 1])]
+        if others and np.array_equal(sum(feature.values for feature in others), ~is_one):
+            names = format_names([repr(feature.name) for feature in others])
+            problem = f"{label.name!r} and the features {names} are one-hot targets"
+            self._warnings.append(("label", f"{problem}, so the features reveal the label; use one column of classes"))
 
 
 def has_few_values(num_distinct: int, num_rows: int) -> bool:
@@ -395,7 +398,7 @@ def is_nearly_unique(num_distinct: int, num_rows: int) -> bool:
 
 
 def _is_row_id(name: str, values: Vector) -> bool:
-    """Return whether the numbers count the rows, or are distinct whole numbers under a name such as `PassengerId`."""
+    """Return whether a numeric column looks like a row id: consecutive integers, or unique ones named like an id."""
     if len(values) < 10 or not np.array_equal(values, np.floor(values)):
         return False
     if _ID_NAME.search(name):
@@ -407,8 +410,8 @@ def _format_example_cell(column: Column, row: int) -> str:
     return repr(column.cells()[row].strip()[:40])
 
 
-def _whole_number(text: str, number: float) -> str:
-    """Return the digits of a whole number. Long ids come from the text, because float64 would merge them."""
+def _format_integer_id(text: str, number: float) -> str:
+    """Return an integer client id as text. Long ids come from the cell's text, because float64 would round them."""
     if abs(number) >= 2**53:
         with suppress(InvalidOperation):
             return str(int(Decimal(text)))
@@ -416,7 +419,7 @@ def _whole_number(text: str, number: float) -> str:
 
 
 def _find_distinct_cells(cells: Sequence[str]) -> tuple[list[str], Ints]:
-    """Return the cleaned text of each distinct cell, and the index of each cell among them. Texts may repeat."""
+    """Return the normalized text of each distinct cell in a column, and for each cell its index in that list."""
     index = {cell: position for position, cell in enumerate(dict.fromkeys(cells))}
     return list(map(normalize_text, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
 
@@ -424,7 +427,7 @@ def _find_distinct_cells(cells: Sequence[str]) -> tuple[list[str], Ints]:
 def _index_texts(
     texts: Sequence[str], codes: Ints, order: Mapping[str, Any] | None = None
 ) -> tuple[tuple[str, ...], Vector]:
-    """Return the distinct texts, sorted, and the index of each row among them. The empty text has the index NaN.
+    """Encode texts as categories: return the sorted distinct texts and each row's index. Empty text becomes NaN.
 
     >>> _index_texts(["b", "", "a", "b"], np.array([0, 1, 2, 3]))
     (('a', 'b'), array([ 1., nan,  0.,  1.]))

@@ -15,7 +15,7 @@ from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
 
 @dataclass(frozen=True)
 class ColumnEncoding:
-    """How one column becomes inputs of the model.
+    """How one table column is converted to model inputs: its one-hot categories, and the fill for missing values.
 
     Attributes
     ----------
@@ -37,10 +37,10 @@ class EncodedTable(Partitioned):
     client_ids: tuple[str, ...] | None = None
 
     def describe_preprocessing(self) -> dict[str, Any]:
-        """Return the content of the run's preprocessing.json."""
+        """Return the table's encodings, scaling, classes and client ids, which the run saves as preprocessing.json."""
         arrays = {"classes": self.values, "mean": self.mean, "std": self.std}
         lists = {name: None if array is None else array.tolist() for name, array in arrays.items()}
-        features = [asdict(one) for one in self.encodings]
+        features = [asdict(encoding) for encoding in self.encodings]
         return {
             "label": self.label,
             "features": features,
@@ -53,7 +53,7 @@ class EncodedTable(Partitioned):
 def encode(
     features: Sequence[FeatureColumn], train: Ints, *, impute: bool
 ) -> tuple[npt.NDArray[np.float32], tuple[ColumnEncoding, ...]]:
-    """Return the inputs (n, d) of all rows, and the encodings that were fitted on the rows `train`.
+    """Impute and one-hot encode a table's columns. Return the feature matrix, and the encodings fitted on `train`.
 
     A category that does not occur in the training rows is encoded as all zeros.
 

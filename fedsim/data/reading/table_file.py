@@ -24,12 +24,12 @@ _BOOLEANS = {"false": 0.0, "true": 1.0}
 
 @dataclass(frozen=True)
 class Column:
-    """One column of a table.
+    """One column of a table file, both as numbers and as the original text.
 
     Attributes
     ----------
-    values : (n,) the numbers, with 0 and 1 for false and true; NaN where a cell is missing or is text.
-    is_text : (n,) the cells that are neither a number nor a missing value.
+    values : the numbers, with 0 and 1 for false and true; NaN where a cell is missing or is text.
+    is_text : a mask of the cells that are neither a number nor a missing value.
     cells : returns the cells as they were written.
     mark : the decimal mark in `cells`.
     """
@@ -41,20 +41,20 @@ class Column:
     mark: DecimalMark = "point"
 
     def concatenate(self, other: Column) -> Column:
-        """Return this column with the rows of another one below it."""
+        """Return a new column with the rows of `other` appended."""
         values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
         return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.mark)
 
 
 @dataclass(frozen=True)
 class TableFile:
-    """An open table. Its columns are parsed on demand.
+    """An open table file, whose columns are parsed on demand.
 
     Attributes
     ----------
     names : the column names. As in pandas, the unnamed column k is called "Unnamed: k".
     cells : returns a column as it was written, without reading it as numbers.
-    lines : (n,) the line of each row; None for Parquet.
+    lines : the line number of each row; None for Parquet.
     total_line : the line of a row of totals that was left out.
     """
 
@@ -67,7 +67,7 @@ class TableFile:
     total_line: int | None = None
 
     def describe_row(self, row: int) -> str:
-        """Return where a row is, for a message."""
+        """Return the file and the line (or row number) of a table row, for an error message."""
         return f"row {row} of {self.path}" if self.lines is None else f"line {self.lines[row]} of {self.path}"
 
 
@@ -79,7 +79,7 @@ def is_parquet(path: Path) -> bool:
 def open_table(
     path: Path, label: str, client: str | None, features: Sequence[str], dialect: Dialect, decimal: DecimalMark | None
 ) -> TableFile:
-    """Open a table. The names `label`, `client` and `features` help to find the header.
+    """Open a table file in any supported format. The given column names help to find the header row.
 
     Raises
     ------
@@ -95,11 +95,11 @@ def open_table(
                 raise ReadError(path, message, int(cells.lines[row]))
     names = tuple(name or f"{UNNAMED}{index}" for index, name in enumerate(cells.names))
     parser = NumberParser(cells, decimal, matching_columns(names, client) if client else ())
-    column = partial(_text_column, cells, parser, names)
+    column = partial(_parse_text_column, cells, parser, names)
     return TableFile(path, names, len(cells.lines), column, cells.get_column, cells.lines, cells.total_line)
 
 
-def _text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
+def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
     numbers, written = parser.parse(index), partial(cells.get_column, index)
     values, is_text = numbers.values, numbers.is_text
     if is_text.any() and np.isnan(values).all():
@@ -125,12 +125,12 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
     names = tuple(map(normalize_text, frame.columns))
 
     def column(index: int) -> Column:
-        return _typed_column(names[index], frame.iloc[:, index])
+        return _convert_parquet_column(names[index], frame.iloc[:, index])
 
     return TableFile(path, names, len(frame), column, lambda index: column(index).cells())
 
 
-def _typed_column(name: str, series: pd.Series[Any]) -> Column:
+def _convert_parquet_column(name: str, series: pd.Series[Any]) -> Column:
     from pandas.api.types import infer_dtype
 
     if infer_dtype(series) == "boolean":  # Booleans with missing values arrive as objects.
@@ -138,7 +138,7 @@ def _typed_column(name: str, series: pd.Series[Any]) -> Column:
     present = series.notna().to_numpy()
 
     def cells() -> list[str]:
-        return [str(value) if is_there else "" for value, is_there in zip(series.tolist(), present, strict=True)]
+        return [str(value) if is_present else "" for value, is_present in zip(series.tolist(), present, strict=True)]
 
     if is_numeric(series):
         return Column(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)

@@ -1,4 +1,4 @@
-"""Tables whose inputs are text. The model's tokenizer encodes the texts when the run is assembled."""
+"""Data tables whose inputs are text. The model's tokenizer encodes the texts when the run starts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fedsim.data.reading.table_encoding import ColumnEncoding, EncodedTable
 
 @dataclass(frozen=True)
 class TextTable(EncodedTable):
-    """A partitioned table of texts. The only feature of an example is its row number.
+    """A table of texts that is partitioned but not yet tokenized. Its features are only row numbers.
 
     Attributes
     ----------
@@ -27,15 +27,15 @@ class TextTable(EncodedTable):
     max_length: int | None = None
 
     def with_tokens(self, x: Ints, y: Ints | None) -> EncodedTable:
-        """Return the table with the inputs x (n, W) of all rows, and with their targets y (n, T) if these are given."""
+        """Return the table with the token ids `x` of all rows as features, and with the targets `y` if given."""
         assert self.test is not None, "a table always has a test set"
         rows, test_rows = self.x[:, 0].astype(np.int64), self.test.x[:, 0].astype(np.int64)
         train = Examples(x[rows], self.y if y is None else y[rows])
         test = Examples(x[test_rows], self.test.y if y is None else y[test_rows])
         for array in (train.x, train.y, test.x, test.y):
             array.setflags(write=False)
-        kept = {name: value for name, value in vars(self).items() if name not in ("texts", "max_length")}
-        return replace(EncodedTable(**kept), x=train.x, y=train.y, test=test)
+        attributes = {name: value for name, value in vars(self).items() if name not in ("texts", "max_length")}
+        return replace(EncodedTable(**attributes), x=train.x, y=train.y, test=test)
 
 
 def attach_texts(
@@ -45,11 +45,12 @@ def attach_texts(
     client_ids: tuple[str, ...] | None,
     limit: int | None,
 ) -> TextTable:
-    """Return partitioned row numbers together with the texts of the `columns`, which are given by key."""
+    """Combine partitioned row numbers with the table's text columns, which are tokenized later."""
     texts = {
-        key: [(one.categories or ())[index] for index in one.values.astype(np.int64)] for key, one in columns.items()
+        key: [(column.categories or ())[index] for index in column.values.astype(np.int64)]
+        for key, column in columns.items()
     }
-    encodings = tuple(ColumnEncoding(one.name, None, None) for one in columns.values())
+    encodings = tuple(ColumnEncoding(column.name, None, None) for column in columns.values())
     return TextTable(
         **vars(numbered), label=label, encodings=encodings, client_ids=client_ids, texts=texts, max_length=limit
     )

@@ -1,4 +1,4 @@
-"""Decide from the values whether targets are class labels, rows of classes, or regression targets.
+"""Infer from the values whether targets are class labels, sequences of classes, or regression targets.
 
 One whole number per example is a class label, even if it is stored as a float. Labels are renumbered from 0 in sorted
 order. Rows of non-negative whole numbers (multi-label targets, tokens) stay as they are, and may contain -100 for a
@@ -27,14 +27,14 @@ LARGEST_WHOLE = 2.0**53
 
 @dataclass(frozen=True)
 class TrainingTargets:
-    """Targets in the form that training uses.
+    """Training and test targets, converted to class indices (int64) or regression targets (float32).
 
     Attributes
     ----------
-    y, y_test : (n, ...), int64 for classes, float32 for numbers.
-    classes : C; 0 for numbers.
-    values : (C,) the original value of each label, if the labels were renumbered.
-    masked : whether some targets are -100.
+    y, y_test : the targets of the training set and the test set.
+    classes : the number of classes, or 0 for regression.
+    values : the original value of each label, if the labels were renumbered.
+    masked : whether some targets are -100, which the loss and the metrics ignore.
     """
 
     y: Answers
@@ -45,12 +45,14 @@ class TrainingTargets:
 
     @property
     def labels(self) -> bool:
-        """Whether each example has one label."""
+        """Whether each example has a single class label, as opposed to a sequence or a regression target."""
         return self.classes > 0 and self.y.ndim == 1
 
 
 def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: bool = False) -> TrainingTargets:
-    """Interpret the training and test targets together. With `numbers`, they are always regression targets.
+    """Decide whether targets are classes or real numbers, and convert the training and test targets accordingly.
+
+    With `numbers`, they are always regression targets.
 
     Raises
     ------
@@ -62,47 +64,47 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: b
     first, *others = parts.values()
     test = others[0] if others else None
     if not numbers and all(map(_are_whole_numbers, parts.values())):
-        whole = [part.astype(np.int64) for part in parts.values()]
+        integers = [part.astype(np.int64) for part in parts.values()]
         if first.ndim == 1:
-            values = np.unique(np.concatenate(whole))
-            numbered = [np.searchsorted(values, part).astype(np.int64) for part in whole]
+            values = np.unique(np.concatenate(integers))
+            numbered = [np.searchsorted(values, part).astype(np.int64) for part in integers]
             return TrainingTargets(numbered[0], numbered[1] if others else None, len(values), values)
-        if min(int(part.min(initial=0)) for part in whole) >= 0:
-            classes = 1 + max(int(part.max(initial=0)) for part in whole)
-            return TrainingTargets(whole[0], whole[1] if others else None, classes)
-        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in whole) and not began_in_old_release():
-            for name, part in zip(parts, whole, strict=True):
+        if min(int(part.min(initial=0)) for part in integers) >= 0:
+            classes = 1 + max(int(part.max(initial=0)) for part in integers)
+            return TrainingTargets(integers[0], integers[1] if others else None, classes)
+        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in integers) and not began_in_old_release():
+            for name, part in zip(parts, integers, strict=True):
                 if part.max() < 0:
                     raise ScenarioError(
                         f"data.path: {source}: all targets in {name} are {IGNORE_INDEX} (masked), so no target is left"
                     )
-            classes = 1 + max(1, *(int(part.max()) for part in whole))
-            return TrainingTargets(whole[0], whole[1] if others else None, classes, masked=True)
+            classes = 1 + max(1, *(int(part.max()) for part in integers))
+            return TrainingTargets(integers[0], integers[1] if others else None, classes, masked=True)
     return TrainingTargets(first.astype(np.float32), None if test is None else test.astype(np.float32), 0)
 
 
 def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Return the arrays without the examples whose single class label is -100. No loss or metric uses them.
+    """Remove the examples whose class label is -100, the value that losses and metrics ignore.
 
     >>> drop_masked_labels({"x": np.arange(3), "y": np.array([0, -100, 1])})
     {'x': array([0, 2]), 'y': array([0, 1])}
     """
-    found = dict(arrays)
+    filtered = dict(arrays)
     labels = {name: y for name in ("y", "y_test") if (y := arrays.get(name)) is not None}
     if began_in_old_release() or any(y.ndim != 1 or y.dtype.kind != "i" for y in labels.values()):
-        return found
+        return filtered
     if any(((y < 0) & (y != IGNORE_INDEX)).any() for y in labels.values()):  # Then -100 is a number like the others.
-        return found
+        return filtered
     for label, y in labels.items():
-        kept = y != IGNORE_INDEX
-        for name, array in arrays.items() if not kept.all() else ():
+        is_unmasked = y != IGNORE_INDEX
+        for name, array in arrays.items() if not is_unmasked.all() else ():
             if name.endswith("_test") == label.endswith("_test") and array.shape[:1] == y.shape:
-                found[name] = array[kept]
-    return found
+                filtered[name] = array[is_unmasked]
+    return filtered
 
 
 def as_numbers(data: Partitioned) -> Partitioned:
-    """Return the data with each label replaced by its original number, as a float32 regression target.
+    """Convert classification data to regression data, by replacing each class index with its original number.
 
     Raises
     ------
@@ -110,10 +112,12 @@ def as_numbers(data: Partitioned) -> Partitioned:
     """
     if not data.num_classes:
         return data
-    stood = np.arange(data.num_classes) if data.values is None else data.values
-    if stood.dtype.kind not in "iuf":
-        raise ScenarioError(f"task.loss: needs numbers, but the targets are text, such as {str(stood[0])!r}")
-    values = stood.astype(np.float32)
+    originals = np.arange(data.num_classes) if data.values is None else data.values
+    if originals.dtype.kind not in "iuf":
+        raise ScenarioError(
+            f"task.loss: this loss needs numeric targets, but the targets are text, such as {str(originals[0])!r}"
+        )
+    values = originals.astype(np.float32)
 
     def restore(labels: Array) -> Answers:
         return labels.astype(np.float32) if data.has_masked_targets else values[labels]
@@ -126,7 +130,7 @@ def as_numbers(data: Partitioned) -> Partitioned:
 
 
 def find_target_warnings(data: Partitioned) -> Iterator[str]:
-    """Yield a message for test labels that never occur in training, and for one-hot targets."""
+    """Yield a warning for test labels that never occur in training, and for targets that look one-hot encoded."""
     if not data.num_classes:
         return
     train = data.y[data.order]
@@ -134,7 +138,7 @@ def find_target_warnings(data: Partitioned) -> Iterator[str]:
         unseen = np.setdiff1d(data.test.y, train)
         if len(unseen):
             names = (unseen if data.values is None else data.values[unseen]).tolist()
-            names = [int(one) if isinstance(one, float) else one for one in names]
+            names = [int(name) if isinstance(name, float) else name for name in names]
             shown = ", ".join(map(repr, names[:12])) + (f" and {len(names) - 12:,} more" if len(names) > 12 else "")
             yield f"these test labels never occur in training: {shown}"
     if train.ndim == 2 and data.num_classes == 2 and not data.has_masked_targets and (train.sum(axis=1) == 1).all():
@@ -145,7 +149,7 @@ def find_target_warnings(data: Partitioned) -> Iterator[str]:
 
 
 def require_binary_targets(data: Partitioned) -> None:
-    """Check that the targets suit a binary loss.
+    """Check that all targets are between 0 and 1, as binary cross-entropy requires.
 
     Raises
     ------
@@ -154,9 +158,9 @@ def require_binary_targets(data: Partitioned) -> None:
     if data.num_classes:
         return
     for part in (data.y, *(() if data.test is None else (data.test.y,))):
-        beyond = part[(part < 0) | (part > 1)]
-        if len(beyond):
-            raise ScenarioError(f"task.loss: needs binary targets from 0 to 1, but a target is {beyond[0]:g}")
+        outside = part[(part < 0) | (part > 1)]
+        if len(outside):
+            raise ScenarioError(f"task.loss: needs binary targets from 0 to 1, but a target is {outside[0]:g}")
 
 
 def _squeeze_column(y: Array) -> Array:
@@ -178,6 +182,6 @@ def _require_finite(source: str, name: str, y: Array) -> None:
         raise ScenarioError(f"data.path: {source}: {describe_invalid_target(name, row, y[row])}")
 
 
-def describe_invalid_target(name: str, row: int, found: object) -> str:
-    """Return the message for a target that is not a finite float32."""
-    return f"{name} should be integer labels or numbers that float32 holds, got {found} in row {row}"
+def describe_invalid_target(name: str, row: int, value: object) -> str:
+    """Return the error message for a target that is NaN, infinite or too large for float32."""
+    return f"{name} should be integer labels or finite float32 numbers, got {value} in row {row}"

@@ -16,7 +16,7 @@ Ints = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class OverlappingWindows(Partitioned):
-    """Client data of overlapping windows, in the order of each client's text.
+    """Client data for next-token prediction whose examples overlap, because the stride is shorter than the window.
 
     Attributes
     ----------
@@ -28,11 +28,11 @@ class OverlappingWindows(Partitioned):
 
 @dataclass(frozen=True)
 class Windows:
-    """How a client's tokens are cut into examples.
+    """Splits each client's token sequence into fixed-length examples (windows) for next-token prediction.
 
     Attributes
     ----------
-    window : T, the number of tokens in an example.
+    window : the number of tokens in an example.
     stride : the distance between the starts of two windows.
     test_fraction : the share at the end of each client's tokens that is held out. No window crosses the cut.
     """
@@ -42,35 +42,43 @@ class Windows:
     test_fraction: float
 
     def cut(self, parts: Sequence[Ints], size: int, source: str) -> Partitioned:
-        """Return the windows of each client's tokens. `size` is the vocabulary size; errors name the `source`.
+        """Split each client's tokens into training and test windows, and return them as client data.
+
+        `size` is the vocabulary size, and `source` names the text in error messages.
 
         Raises
         ------
         ScenarioError : a client has no training window, or there is no test window.
         """
-        kept, held = zip(
-            *(self._train_and_test(part, number, source) for number, part in enumerate(parts)), strict=True
+        train_windows, test_windows = zip(
+            *(self._split_client_tokens(part, number, source) for number, part in enumerate(parts)), strict=True
         )
-        if not sum(map(len, held)):
+        if not sum(map(len, test_windows)):
             raise ScenarioError(
-                f"data.test_fraction: {self.test_fraction} of each client's part is too short for a window of "
+                f"data.test_fraction: {self.test_fraction} of each client's text is too short for a window of "
                 f"{self.window} tokens plus the next token; raise test_fraction, or shorten data.window"
             )
-        owners = np.repeat(np.arange(len(kept)), [len(windows) for windows in kept])
-        (x, y), test = _split_inputs_and_targets(np.concatenate(kept)), _split_inputs_and_targets(np.concatenate(held))
-        data, overlap = build_partitioned(x, y, owners, len(kept), size, test=test), (self.window - 1) // self.stride
+        owners = np.repeat(np.arange(len(train_windows)), [len(windows) for windows in train_windows])
+        (x, y), test = (
+            _split_inputs_and_targets(np.concatenate(train_windows)),
+            _split_inputs_and_targets(np.concatenate(test_windows)),
+        )
+        data, overlap = (
+            build_partitioned(x, y, owners, len(train_windows), size, test=test),
+            (self.window - 1) // self.stride,
+        )
         return OverlappingWindows(**vars(data), overlap=overlap) if overlap else data
 
-    def _train_and_test(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
-        """Return one client's training and test windows, each with the following token: (n, T + 1)."""
+    def _split_client_tokens(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
+        """Return one client's training and test windows. Each has one extra token, which is the last target."""
         train = len(part) - int(len(part) * self.test_fraction)
-        kept, held = self._cut_windows(part[:train]), self._cut_windows(part[train:])
-        if not len(kept):
+        train_windows, test_windows = self._cut_windows(part[:train]), self._cut_windows(part[train:])
+        if not len(train_windows):
             raise ScenarioError(
                 f"data.window: client {number} has {len(part)} tokens of {source}, {train} of them to train on, but a "
                 f"window of {self.window} needs {self.window + 1}; shorten the window"
             )
-        return kept, held
+        return train_windows, test_windows
 
     def _cut_windows(self, tokens: Ints) -> Ints:
         if len(tokens) <= self.window:
@@ -90,6 +98,6 @@ def encode_characters(texts: Sequence[str]) -> tuple[list[Ints], int]:
 
 
 def _split_inputs_and_targets(windows: Ints) -> tuple[Ints, Ints]:
-    """Return windows without their last token, and without their first."""
+    """Split token windows into inputs (all but the last token) and next-token targets (all but the first token)."""
     # Copy, because the windows are overlapping views.
     return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])

@@ -1,4 +1,4 @@
-"""Downloadable datasets, one file each. Only `fedsim data get` downloads them; a run never does."""
+"""Where each downloadable dataset comes from. Only `fedsim data get` downloads datasets; a run never does."""
 
 from __future__ import annotations
 
@@ -13,7 +13,17 @@ __all__ = ["Source", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, Source]:
-    """Return the `SOURCE` of each module in this package, by the dataset's name."""
+    """Return the download information of every dataset that `fedsim data get` knows.
+
+    Returns
+    -------
+    A dict from each dataset's name to its `Source`.
+
+    Examples
+    --------
+    >>> catalogue()["mnist"].megabytes
+    11.5
+    """
     modules = (import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__))
-    found = (module.SOURCE for module in modules if hasattr(module, "SOURCE"))
-    return {source.name: source for source in sorted(found, key=lambda source: source.name)}
+    sources = (module.SOURCE for module in modules if hasattr(module, "SOURCE"))
+    return {source.name: source for source in sorted(sources, key=lambda source: source.name)}

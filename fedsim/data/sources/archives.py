@@ -25,16 +25,16 @@ def compute_checksum(path: Path, algorithm: str = "sha256") -> str:
 
 
 def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
-    """Copy files from a tar file, a zip file or a Debian package. `members` maps each new name to its path inside.
+    """Copy files out of a tar file, zip file or Debian package. `members` maps output names to paths in the archive.
 
     Raises
     ------
     ScenarioError : the archive cannot be read, or lacks some of the files.
     """
-    names = {place: name for name, place in members.items()}
+    names = {member_path: name for name, member_path in members.items()}
     try:
-        for place, stream in _open_members(archive, names):
-            with open(into / names[place], "wb") as file:
+        for member_path, stream in _open_members(archive, names):
+            with open(into / names[member_path], "wb") as file:
                 shutil.copyfileobj(stream, file)
     except (*UNREADABLE, tarfile.TarError) as error:
         raise ScenarioError(f"{archive} cannot be read: {getattr(error, 'strerror', None) or error}") from error
@@ -42,31 +42,31 @@ def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
         raise ScenarioError(f"{archive.name} lacks {', '.join(lacking)}; `fedsim data list` names the right files")
 
 
-def _open_members(archive: Path, places: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
+def _open_members(archive: Path, member_paths: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield the path and an open stream of each wanted file in an archive."""
     if is_zipfile(archive):
         with ZipFile(archive) as zipped:
             for name in zipped.namelist():
-                if name in places:
+                if name in member_paths:
                     with zipped.open(name) as member:
                         yield name, member
         return
     with _open_tar(archive) as tar:
         for entry in tar:
-            place = os.path.normpath(entry.name)
-            stream = tar.extractfile(entry) if place in places and entry.isfile() else None
+            member_path = os.path.normpath(entry.name)
+            stream = tar.extractfile(entry) if member_path in member_paths and entry.isfile() else None
             if stream is not None:
-                yield place, stream
+                yield member_path, stream
 
 
 def _open_tar(archive: Path) -> tarfile.TarFile:
-    """Open a tar file, or the one inside a Debian package."""
+    """Open a tar file. For a Debian package, open the tar file of data inside it."""
     with open(archive, "rb") as stream:
         if stream.read(len(_AR_MAGIC)) != _AR_MAGIC:
             return tarfile.open(archive)
         while len(header := stream.read(_AR_HEADER_BYTES)) == _AR_HEADER_BYTES:
-            size = int(header[48:58])  # decimal
+            size = int(header[48:58])  # The size is written in decimal digits.
             content = stream.read(size + size % 2)  # Members start at even offsets.
             if header.startswith(b"data.tar"):
                 return tarfile.open(fileobj=io.BytesIO(content))
-    raise ValueError("a Debian package without data")
+    raise ValueError("the Debian package contains no data.tar archive")

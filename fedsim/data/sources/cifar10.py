@@ -1,4 +1,4 @@
-"""CIFAR-10 (Krizhevsky 2009), from the University of Toronto."""
+"""Where to download CIFAR-10 (Krizhevsky 2009): the University of Toronto."""
 
 from __future__ import annotations
 

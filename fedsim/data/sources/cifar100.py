@@ -1,4 +1,4 @@
-"""CIFAR-100 (Krizhevsky 2009), from the University of Toronto."""
+"""Where to download CIFAR-100 (Krizhevsky 2009): the University of Toronto."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files that publishers distribute: download them by HTTPS, verify them and unpack them."""
+"""Download a dataset's official files by HTTPS, verify their checksums, and unpack them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TIMEOUT_S = 30
 
 @dataclass(frozen=True)
 class Download:
-    """One official file of a dataset.
+    """One file to download from a dataset's publisher, with its mirrors and its checksum.
 
     Attributes
     ----------
@@ -36,7 +36,7 @@ class Download:
 
     @property
     def unpacked_names(self) -> tuple[str, ...]:
-        """The names of the files that `unpack` writes."""
+        """The names of the files that result from unpacking this download."""
         return tuple(self.members) or (self.name.removesuffix(".gz") if self.gunzip else self.name,)
 
     def has_valid_checksum(self, file: Path) -> bool:
@@ -60,13 +60,13 @@ class Download:
             try:
                 return Path(pooch.retrieve(url, self.checksum, self.name, folder, downloader=downloader))
             except OSError as error:  # This includes all errors of `requests`.
-                failures.append(f"{url}: {_root_cause(error)}")
+                failures.append(f"{url}: {_describe_root_cause(error)}")
             except ValueError:
                 failures.append(f"{url}: the file has the wrong checksum")
         raise ScenarioError(f"the download failed ({'; '.join(failures)})")
 
     def unpack(self, file: Path, into: Path) -> None:
-        """Write the contents of a verified copy of the file into a folder."""
+        """Unpack or copy a downloaded file, whose checksum has been verified, into the folder `into`."""
         if self.members:
             extract(file, self.members, into)
             return
@@ -77,7 +77,7 @@ class Download:
             shutil.copyfileobj(stream, out)
 
 
-def _root_cause(error: BaseException) -> str:
+def _describe_root_cause(error: BaseException) -> str:
     """Return the innermost message of a network error, such as "Connection refused"."""
     while (inner := error.__cause__ or error.__context__) is not None:
         error = inner

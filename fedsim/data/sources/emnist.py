@@ -1,4 +1,4 @@
-"""EMNIST (Cohen, Afshar, Tapson and van Schaik 2017), from NIST."""
+"""Where to download EMNIST (Cohen, Afshar, Tapson and van Schaik 2017): NIST."""
 
 from __future__ import annotations
 

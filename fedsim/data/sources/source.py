@@ -1,4 +1,4 @@
-"""A dataset that `fedsim data get` can download, and its folder in the cache.
+"""Download a dataset into fedsim's cache folder, for the command `fedsim data get`.
 
 Files are accepted only by their checksums. They are collected in a temporary folder that is renamed at the end, so a
 failed download leaves the cache as it was.
@@ -21,16 +21,16 @@ from fedsim.data.sources.packages import run_client
 from fedsim.system.portable import lock
 
 SOURCES = ("publisher", "packages")
-"""The values of `--source` and `FEDSIM_DATA_SOURCE`."""
+"""The places from which a dataset can be downloaded: the values of `--source` and `FEDSIM_DATA_SOURCE`."""
 MANIFEST = ".sha256.json"
-"""The checksums of the files that were unpacked from official downloads."""
-_PACKAGE, _DOWNLOADS = "fetched", "downloads"
+"""The name of the file that records the checksums of the files unpacked from official downloads."""
+_PACKAGE_FOLDER, _DOWNLOADS_FOLDER = "fetched", "downloads"
 """The temporary folders that are kept after a failure, so that finished downloads are not repeated."""
 
 
 @dataclass(frozen=True)
 class Source:
-    """Where a dataset comes from: its publisher, a package, or both.
+    """A downloadable dataset: where to get it (from its publisher, a package, or both), and how to verify it.
 
     Attributes
     ----------
@@ -43,6 +43,12 @@ class Source:
     downloads : the publisher's files.
     alternatives : other official archives that `--from` accepts, each of which holds the whole dataset.
     sdist_sha256 : the checksum of the package, if it is a source distribution on PyPI.
+
+    Examples
+    --------
+    >>> from fedsim.data.sources import catalogue
+    >>> catalogue()["mnist"].folder.name
+    'mnist'
     """
 
     name: str
@@ -58,13 +64,15 @@ class Source:
 
     @property
     def folder(self) -> Path:
-        """The dataset's folder in the cache."""
+        """The dataset's folder in the download cache."""
         return cache_folder() / self.name
 
     @property
     def is_here(self) -> bool:
-        """Whether all files exist. `whole` also verifies their contents."""
-        official = ([name for one in edition for name in one.unpacked_names] for edition in self._list_file_sets())
+        """Whether all of the dataset's files are in the download cache. Their checksums are not verified."""
+        official = (
+            [name for download in file_set for name in download.unpacked_names] for file_set in self._list_file_sets()
+        )
         return any(
             names and all((self.folder / name).is_file() for name in names) for names in (list(self.files), *official)
         )
@@ -77,14 +85,14 @@ class Source:
         )
 
     def whole(self) -> bool:
-        """Return whether all files exist and have the right checksums."""
+        """Return whether all of the dataset's files are in the download cache and have the right checksums."""
         with suppress(OSError, ValueError, AttributeError):
             if _has_files(self.folder, json.loads((self.folder / MANIFEST).read_text())):
                 return self.is_here
-        return _has_files(self.folder, self._package_checksums())
+        return _has_files(self.folder, self._get_package_checksums())
 
     def get(self, archive: Path | None = None, source: str | None = None) -> bool:
-        """Put the dataset into the cache. An intact copy is never replaced, so its content hash does not change.
+        """Download the dataset into the cache. An intact copy is never replaced, so its content hash does not change.
 
         Parameters
         ----------
@@ -93,7 +101,7 @@ class Source:
 
         Returns
         -------
-        False if there was nothing to do.
+        False if the dataset was already in the cache and no `archive` was given, and True otherwise.
 
         Raises
         ------
@@ -109,9 +117,9 @@ class Source:
                 if archive is not None:
                     self._import_local_files(archive, new)
                 elif source == "publisher":
-                    self._download(staging / _DOWNLOADS, new)
+                    self._download(staging / _DOWNLOADS_FOLDER, new)
                 else:
-                    self._fetch_package(staging / _PACKAGE, new)
+                    self._fetch_package(staging / _PACKAGE_FOLDER, new)
                 if not intact:
                     if self.folder.exists():
                         os.replace(self.folder, staging / "old")  # A rename cannot replace a folder that holds files.
@@ -132,40 +140,40 @@ class Source:
         return chosen if self.downloads else "packages"
 
     def _list_file_sets(self) -> list[Sequence[Download]]:
-        """Return the sets of official files, each of which makes up the dataset."""
-        return [edition for edition in (self.downloads, *([one] for one in self.alternatives)) if edition]
+        """Return the alternative sets of official files. Any one set contains the whole dataset."""
+        return [file_set for file_set in (self.downloads, *([download] for download in self.alternatives)) if file_set]
 
-    def _package_checksums(self) -> dict[str, str]:
+    def _get_package_checksums(self) -> dict[str, str]:
         return {name: sha256 for name, (_, sha256) in self.files.items()}
 
     @contextmanager
     def _staging_folder(self) -> Iterator[Path]:
-        """Lock and yield a temporary folder on the same disk as the cache."""
+        """Lock and yield a temporary folder for a download, on the same disk as the cache."""
         parent = self.folder.parent
         parent.mkdir(parents=True, exist_ok=True)
-        for left in parent.glob(f".{self.name}-{'?' * 8}"):  # Killed processes of release 0.1 left these behind.
-            shutil.rmtree(left, ignore_errors=True)
+        for leftover in parent.glob(f".{self.name}-{'?' * 8}"):  # Killed processes of release 0.1 left these behind.
+            shutil.rmtree(leftover, ignore_errors=True)
         staging = parent / f".{self.name}-part"
         staging.mkdir(exist_ok=True)
-        held = os.open(staging, os.O_RDONLY)
+        descriptor = os.open(staging, os.O_RDONLY)
         try:
-            lock(held)
+            lock(descriptor)
             for name in ("new", "old"):
                 shutil.rmtree(staging / name, ignore_errors=True)
             try:
                 yield staging
                 shutil.rmtree(staging)
             finally:
-                if not any(any(staging.glob(f"{name}/*")) for name in (_PACKAGE, _DOWNLOADS)):
+                if not any(any(staging.glob(f"{name}/*")) for name in (_PACKAGE_FOLDER, _DOWNLOADS_FOLDER)):
                     shutil.rmtree(staging, ignore_errors=True)
         except BlockingIOError as error:
-            raise ScenarioError("another process is fetching it") from error
+            raise ScenarioError("another process is fetching this dataset; wait until it has finished") from error
         finally:
-            os.close(held)
+            os.close(descriptor)
 
     def _download(self, folder: Path, into: Path) -> None:
         try:
-            files = [one.fetch(folder) for one in self.downloads]
+            files = [download.fetch(folder) for download in self.downloads]
         except ScenarioError as error:
             other = ", or use --source packages" if self.command else ""
             raise ScenarioError(f"{error}; download the files elsewhere and pass them with --from{other}") from error
@@ -173,7 +181,9 @@ class Source:
 
     def _fetch_package(self, folder: Path, into: Path) -> None:
         if not self.command:
-            raise ScenarioError(f"no package contains it; use --source publisher, or --from {self.downloads[0].name}")
+            raise ScenarioError(
+                f"no package has this dataset; use --source publisher, or --from {self.downloads[0].name}"
+            )
         folder.mkdir(exist_ok=True)
         for earlier in folder.iterdir():
             with suppress(ScenarioError):  # An interrupted download left only a part of the archive.
@@ -183,68 +193,70 @@ class Source:
         try:
             self._unpack_package(archive, into)
         except ScenarioError:
-            shutil.rmtree(folder)  # The client would consider the bad archive complete and not download it again.
+            shutil.rmtree(
+                folder
+            )  # The package manager would consider the bad archive complete and not download it again.
             raise
 
     def _unpack_package(self, archive: Path, into: Path) -> None:
         shutil.rmtree(into)
         into.mkdir()
-        extract(archive, {name: place for name, (place, _) in self.files.items()}, into)
-        for name, sha256 in self._package_checksums().items():
+        extract(archive, {name: member_path for name, (member_path, _) in self.files.items()}, into)
+        for name, sha256 in self._get_package_checksums().items():
             if compute_checksum(into / name) != sha256:
                 raise ScenarioError(f"{name} of {archive.name} has the wrong checksum; download the archive again")
 
-    def _import_local_files(self, given: Path, into: Path) -> None:
+    def _import_local_files(self, path: Path, into: Path) -> None:
         """Unpack the local archive or folder that the user passed with `--from`."""
-        if given.is_dir():
-            self._import_folder(given, into)
-        elif len(self.downloads) > 1 and given.name in {one.name for one in self.downloads}:
-            self._import_folder(given.parent, into)
+        if path.is_dir():
+            self._import_folder(path, into)
+        elif len(self.downloads) > 1 and path.name in {download.name for download in self.downloads}:
+            self._import_folder(path.parent, into)
         elif self.files:
-            self._unpack_package(given, into)
+            self._unpack_package(path, into)
         else:
             archives = [*self.downloads, *self.alternatives]
-            found = next((one for one in archives if one.has_valid_checksum(given)), None)
-            if found is None:
-                names = " or ".join(one.name for one in archives)
-                raise ScenarioError(f"{given} does not have the checksum of {names}; download it again")
-            _unpack_official([found], [given], into)
+            matching = next((download for download in archives if download.has_valid_checksum(path)), None)
+            if matching is None:
+                names = " or ".join(download.name for download in archives)
+                raise ScenarioError(f"{path} does not have the checksum of {names}; download it again")
+            _unpack_official([matching], [path], into)
 
     def _import_folder(self, folder: Path, into: Path) -> None:
-        if _has_files(folder, self._package_checksums()):  # For example, the folder is a copy of another cache.
+        if _has_files(folder, self._get_package_checksums()):  # For example, the folder is a copy of another cache.
             for name in self.files:
                 shutil.copyfile(folder / name, into / name)
             return
-        for edition in self._list_file_sets():
-            files = [folder / one.name for one in edition]
+        for file_set in self._list_file_sets():
+            files = [folder / download.name for download in file_set]
             if all(file.is_file() for file in files):
-                for one, file in zip(edition, files, strict=True):
-                    if not one.has_valid_checksum(file):
+                for download, file in zip(file_set, files, strict=True):
+                    if not download.has_valid_checksum(file):
                         raise ScenarioError(f"{file} has the wrong checksum; download it again")
-                _unpack_official(edition, files, into)
+                _unpack_official(file_set, files, into)
                 return
-        lacking = [one.name for one in self.downloads if not (folder / one.name).is_file()]
+        lacking = [download.name for download in self.downloads if not (folder / download.name).is_file()]
         raise ScenarioError(f"{folder} lacks {', '.join(lacking) or f'the files of {self.origin}'}")
 
 
 def cache_folder() -> Path:
     """Return the folder of downloaded datasets: `FEDSIM_DATA`, or `fedsim` in the user's cache folder."""
-    given = os.environ.get("FEDSIM_DATA")
-    if given:
-        return Path(given).expanduser()
+    configured = os.environ.get("FEDSIM_DATA")
+    if configured:
+        return Path(configured).expanduser()
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "fedsim"
 
 
 def _unpack_official(downloads: Sequence[Download], files: Sequence[Path], into: Path) -> None:
-    """Unpack verified files, and record the checksums of the results for `Source.whole`."""
-    for one, file in zip(downloads, files, strict=True):
-        one.unpack(file, into)
-    checksums = {name: compute_checksum(into / name) for one in downloads for name in one.unpacked_names}
+    """Unpack verified downloads, and record the checksums of the unpacked files so that they can be checked later."""
+    for download, file in zip(downloads, files, strict=True):
+        download.unpack(file, into)
+    checksums = {name: compute_checksum(into / name) for download in downloads for name in download.unpacked_names}
     (into / MANIFEST).write_text(json.dumps(checksums, indent=1))
 
 
 def _has_files(folder: Path, checksums: Mapping[str, str]) -> bool:
-    """Return whether a folder holds files with these checksums, of which there must be at least one."""
+    """Return whether a folder holds all the listed files with their SHA-256 checksums. An empty list gives False."""
     return bool(checksums) and all(
         (folder / name).is_file() and compute_checksum(folder / name) == sha256 for name, sha256 in checksums.items()
     )

@@ -1,8 +1,11 @@
-"""Low-rank adapters (LoRA; Hu et al. 2022): a linear layer computes with W = W0 + s B A, and only B and A train.
+"""Federated fine-tuning with low-rank adapters (LoRA; Hu et al. 2022).
+
+An adapted linear layer uses the weight W = W0 + s B A. The pretrained weight W0 is frozen, s is a constant scale, and
+only the low-rank factors B and A are trained.
 
 `config` holds the options and `methods` the federated variants. `layers` adds the adapters to a module with peft,
-`factors` finds them in the model's vector, and `products` computes with them.
-Only `layers` and `products` import torch.
+`factors` finds them in the model's flat vector, and `low_rank_products` computes with them. Only `layers` and
+`low_rank_products` import torch.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The options of `model.lora`."""
+"""The options of LoRA fine-tuning, which a scenario sets under `model.lora`."""
 
 from __future__ import annotations
 
@@ -13,39 +13,53 @@ from fedsim.models.lora.methods import LoraMethod, catalogue
 
 @dataclass(frozen=True, kw_only=True)
 class Lora:
-    """Low-rank adapters. A target layer computes with W0 + (alpha / rank) B A, and the rest of the model is frozen.
+    """The options of LoRA fine-tuning, which trains low-rank adapters and freezes the rest of the model.
 
-    B starts at zero. A is drawn once from the run's seed, and is the same for all clients.
+    A target layer with the pretrained weight W0 uses W0 + (alpha / rank) B A. The factor B starts at zero. The factor A
+    is drawn once from the run's seed, and is the same for all clients.
+
+    Attributes
+    ----------
+    rank, alpha, dropout : the rank, the scale and the input dropout of each adapter.
+    targets : the linear layers that get an adapter.
+    method : the federated variant of LoRA.
+    train : the modules that are trained in full.
+
+    Examples
+    --------
+    >>> Lora(rank=4, alpha=8, targets=("query", "value"), method="fedex").scale
+    2.0
     """
 
     rank: Annotated[int, Ge(1)] = 8
-    """The rank r of the factors: B has r columns, and A has r rows."""
+    """The rank of each adapter B A: the factor B has this many columns, and the factor A this many rows."""
     alpha: Annotated[float, Gt(0)] = 8.0
-    """The product B A is scaled by alpha / rank."""
+    """The LoRA scaling parameter. Each adapter's output is multiplied by alpha / rank."""
     targets: tuple[str, ...] | Literal["all-linear"] | None = None
     """The linear layers that get an adapter. `query` matches every layer whose name is or ends in `.query`.
     `all-linear` selects all linear layers except the head. The default is peft's choice for a Hugging Face model."""
     method: Literal["fedit", "ffa", "rolora", "fedex", "fedsa"] = "fedit"
-    """fedit trains and aggregates both factors. ffa freezes A. rolora trains B in odd rounds and A in even rounds.
-    fedex adds the aggregation error to the base. fedsa aggregates A, and each client keeps its own B."""
+    """The federated variant of LoRA, for adapters with the factors B and A. `fedit` trains and aggregates both factors.
+    `ffa` freezes A. `rolora` trains B in odd rounds and A in even rounds. `fedex` adds the aggregation error to the
+    pretrained weights. `fedsa` aggregates A, and each client keeps its own B."""
     dropout: Annotated[float, Ge(0), Lt(1)] = 0.0
     """The dropout probability for the inputs of the adapters."""
     train: tuple[str, ...] = ()
     """Modules that train in full beside the adapters, such as a new head. Names are matched as in `targets`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid options."""
+        """Yield a (scenario key, error message) pair if the list of target layers is empty."""
         if self.targets == ():
             yield "targets", "name at least one linear layer, or write `targets: all-linear`"
 
     @property
     def scale(self) -> float:
-        """The factor s = alpha / rank."""
+        """The number by which each adapter's output is multiplied: alpha / rank."""
         return self.alpha / self.rank
 
     @property
     def variant(self) -> LoraMethod:
-        """The implementation of `method`."""
+        """The object that implements the federated LoRA variant named in `method`."""
         return catalogue()[self.method]()
 
     @property
@@ -58,6 +72,16 @@ def find_lora(model: object) -> Lora | None:
     """Return the LoRA options of a model config, or None if it has none.
 
     A custom module may have a parameter `lora` of its own. That value belongs to the module and is not returned.
+
+    Parameters
+    ----------
+    model : a model config, such as `scenario.model`.
+
+    Examples
+    --------
+    >>> from fedsim.models.mlp import Mlp
+    >>> find_lora(Mlp()) is None
+    True
     """
-    found = getattr(model, "lora", None)
-    return found if isinstance(found, Lora) else None
+    value = getattr(model, "lora", None)
+    return value if isinstance(value, Lora) else None

@@ -1,4 +1,4 @@
-"""The places of the LoRA factors in a model's flat vector."""
+"""Find the LoRA factors A and B of each layer in the model's flat parameter vector."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fedsim.models.lora.config import Lora
 from fedsim.models.lora.methods.base import Factor
 
 ADAPTER = "default"
-"""peft's name for a module's only adapter."""
+"""The name that the library peft gives to a module's only LoRA adapter."""
 RESIDUAL = "lora_residual"
 """The name of the buffer that accumulates the server's changes to a layer's base weight (FedEx-LoRA)."""
 
@@ -23,7 +23,7 @@ Array = npt.NDArray[Any]
 
 
 def factor_suffix(factor: Factor) -> str:
-    """Return what follows a layer's name in the name of one of its factors.
+    """Return the suffix that peft appends to a layer's name to name the LoRA factor A or B.
 
     >>> factor_suffix("A")
     '.lora_A.default.weight'
@@ -32,7 +32,7 @@ def factor_suffix(factor: Factor) -> str:
 
 
 def find_paused_tensors(lora: Lora | None, layout: Layout, round: int) -> frozenset[int]:
-    """Return the indices of the layout's tensors that do not train in a round."""
+    """Return the indices of the tensors that are not trained in a round, because RoLoRA alternates between factors."""
     factor = None if lora is None else lora.variant.paused(round)
     if factor is None:
         return frozenset()
@@ -40,19 +40,19 @@ def find_paused_tensors(lora: Lora | None, layout: Layout, round: int) -> frozen
 
 
 def find_paused_entries(lora: Lora | None, layout: Layout, round: int) -> npt.NDArray[np.bool_] | None:
-    """Return the mask (d,) of the entries that do not train in a round, or None if all of them train."""
+    """Return a mask of the flat parameters that RoLoRA does not train in a round, or None if all are trained."""
     tensors = find_paused_tensors(lora, layout, round)
     return np.repeat([k in tensors for k in range(len(layout.names))], layout.sizes) if tensors else None
 
 
 @dataclass(frozen=True, eq=False)
 class Adapters:
-    """The adapters of the global model.
+    """Locates each layer's LoRA factors B and A within the global model's flat parameter vector.
 
     Attributes
     ----------
-    lora : the options.
-    layout : the tensors that the server holds.
+    lora : the LoRA options.
+    layout : the names and shapes of the tensors that the server holds.
     frozen : the values of the factors that never train, by name.
     """
 
@@ -62,44 +62,49 @@ class Adapters:
 
     @cached_property
     def layers(self) -> tuple[str, ...]:
-        """The names of the layers of which the server knows both factors. A private factor is not known."""
+        """The names of the layers whose two LoRA factors are both known to the server, and not kept by the clients."""
         known = dict.fromkeys((*self.layout.names, *self.frozen))
         with_b = (name.removesuffix(factor_suffix("B")) for name in known if name.endswith(factor_suffix("B")))
         return tuple(layer for layer in with_b if layer + factor_suffix("A") in known)
 
     @cached_property
     def others(self) -> npt.NDArray[np.bool_]:
-        """The mask (d,) of the entries that are not factors of `layers`, such as a task head."""
+        """A mask of the flat parameters that are not LoRA factors, such as those of a classification head."""
         factors = {layer + factor_suffix(factor) for layer in self.layers for factor in ("A", "B")}
         return np.repeat([name not in factors for name in self.layout.names], self.layout.sizes)
 
     @cached_property
     def base_shapes(self) -> tuple[tuple[int, ...], ...]:
-        """The shape (m, n) of each layer whose base weight the server changes."""
+        """The shape of each pretrained weight matrix that the server changes, as FedEx-LoRA does."""
         named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
         return tuple(shape for name, shape in named if name.endswith(RESIDUAL))
 
     def factors(self, params: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield B (m, r) and A (r, n) of each layer of a model (d + b,), in float64."""
-        known = {**self.layout.views(params), **self.frozen}
+        """Yield each layer's LoRA factors B (outputs, rank) and A (rank, inputs) from a flat model, in float64."""
+        tensors = {**self.layout.views(params), **self.frozen}
         for layer in self.layers:
-            b, a = known[layer + factor_suffix("B")], known[layer + factor_suffix("A")]
+            b, a = tensors[layer + factor_suffix("B")], tensors[layer + factor_suffix("A")]
             yield b.astype(np.float64), a.astype(np.float64)
 
     def changes(self, updates: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield dB (..., m, r) and dA (..., r, n) of each layer for updates (..., d). A frozen factor has zeros."""
-        still = {name: np.zeros((*updates.shape[:-1], *value.shape)) for name, value in self.frozen.items()}
-        known = {**self.layout.views(updates), **still}
+        """Yield the changes of each layer's LoRA factors B and A, given flat updates. A frozen factor gives zeros.
+
+        Any leading axes of `updates` are kept.
+        """
+        zeros = {name: np.zeros((*updates.shape[:-1], *value.shape)) for name, value in self.frozen.items()}
+        tensors = {**self.layout.views(updates), **zeros}
         for layer in self.layers:
-            yield known[layer + factor_suffix("B")], known[layer + factor_suffix("A")]
+            yield tensors[layer + factor_suffix("B")], tensors[layer + factor_suffix("A")]
 
     def residuals(self, params: Array) -> Iterator[Array]:
-        """Yield the accumulated change (m, n) of each layer's base, as a view of a model (d + b,)."""
+        """Yield each layer's accumulated change to its pretrained weight (FedEx-LoRA), as a view of a flat model."""
         buffers = Layout(self.layout.buffers.names, self.layout.buffers.shapes).views(params[self.layout.size :])
         return (buffers[f"{layer}.base_layer.{RESIDUAL}"] for layer in self.layers)
 
     def count_base_bytes(self, ranks: Array) -> int:
-        """Return the bytes that clients download to catch up on changes of the base with total `ranks` (k,).
+        """Return the bytes that clients download to receive FedEx-LoRA's changes to the pretrained weights.
+
+        `ranks` holds, for each client, the total rank of the changes that it has not yet received.
 
         For each layer a client fetches the low-rank factors of all changes, or their dense sum if that is smaller.
         """

@@ -1,8 +1,9 @@
 """Add peft's LoRA layers to a module, and merge them back into plain layers.
 
 A target layer X gets the tensors `X.base_layer.weight`, `X.lora_A.default.weight` (r, n) and `X.lora_B.default.weight`
-(m, r). If the base moves, its accumulated change is the buffer `X.base_layer.lora_residual` (m, n). The pretrained
-tensor itself is never written, so it can be shared, tied to another layer, or held in 16 bits.
+(m, r), for m outputs, n inputs and rank r. If the server changes the pretrained weight (FedEx-LoRA), the accumulated
+change is the buffer `X.base_layer.lora_residual` (m, n). The pretrained tensor itself is never written, so it can be
+shared, tied to another layer, or held in 16 bits.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ if TYPE_CHECKING:
 
 
 def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> LoraConfig:
-    """Add adapters to the target layers of a module in place, and freeze all other parameters.
+    """Add LoRA adapters to the target layers of a module in place, and freeze all other parameters.
 
-    A is drawn from torch's global generator, which the caller seeds.
+    The factor A is drawn from torch's global generator, which the caller seeds.
 
     Parameters
     ----------
     module : any module. Targets must be `nn.Linear` layers or GPT-2's `Conv1D`.
-    lora : the options.
+    lora : the LoRA options.
     head : modules that train in full, in addition to those in `lora.train`.
 
     Returns
@@ -56,7 +57,11 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
     trained = [part for name in (*head, *lora.train) for part in _find_trained_modules(module, name)]
     inside_head = {id(layer) for part in trained for layer in part.modules()}
     targets = _resolve_targets(module, lora, inside_head)
-    matched = {name: layer for name, layer in module.named_modules() if any(_matches(name, one) for one in targets)}
+    matched = {
+        name: layer
+        for name, layer in module.named_modules()
+        if any(_matches_target(name, target) for target in targets)
+    }
     alpha: Any = int(lora.alpha) if float(lora.alpha).is_integer() else lora.alpha  # peft accepts both.
     config = LoraConfig(
         r=lora.rank,
@@ -83,24 +88,26 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoderLayer):
             # In eval mode this layer reads the base weights directly and would skip the adapters, unless it has a hook.
-            layer.register_forward_pre_hook(_keep_inputs)
+            layer.register_forward_pre_hook(_do_nothing_hook)
     return config
 
 
 def adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
-    """Yield the name and the peft layer of every layer with an adapter, in the module's order."""
+    """Yield the name and the peft module of every layer that has a LoRA adapter, in the module's order."""
     return ((name, layer) for name, layer in module.named_modules() if _is_adapted(layer))
 
 
 def read_frozen_factors(module: nn.Module) -> dict[str, Array]:
-    """Return copies of the factors that do not train, by name."""
+    """Return copies of a module's frozen LoRA factors, such as A in FFA-LoRA, by parameter name."""
     suffixes = (factor_suffix("A"), factor_suffix("B"))
     named = ((name, value) for name, value in module.named_parameters() if name.endswith(suffixes))
     return {name: value.detach().cpu().numpy().copy() for name, value in named if not value.requires_grad}
 
 
 def merge_adapters(module: nn.Module) -> None:
-    """Replace each adapted layer, in place, by a plain layer with the weight W0 + residual + s B A.
+    """Merge each LoRA adapter into its layer's weight, and replace the layer in place by a plain one.
+
+    The merged weight is W0 + residual + s B A, with the pretrained weight W0, FedEx-LoRA's residual and the scale s.
 
     The merged weight is a new tensor of the base's dtype, so a layer that was tied to it keeps the pretrained values.
     """
@@ -126,58 +133,64 @@ def _add_residual(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) 
     return output + nn.functional.linear(inputs[0].to(residual.dtype), residual).to(output.dtype)
 
 
-def _keep_inputs(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+def _do_nothing_hook(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
     return None
 
 
 def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]) -> list[str]:
-    """Return the target names for peft, after checking that each one matches linear layers and nothing else."""
+    """Return the names of the layers that get a LoRA adapter, after checking that each matches only linear layers."""
     layers = {name: layer for name, layer in module.named_modules() if name and id(layer) not in inside_head}
     # MultiheadAttention reads the weight of its `out_proj` without calling it, so an adapter would have no effect.
     bypassed = {id(layer.out_proj) for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}
     linear = [name for name, layer in layers.items() if _is_linear(layer) and id(layer) not in bypassed]
-    known = ", ".join(dict.fromkeys(map(_short_name, linear)))
-    advice = f"the model's linear layers are {known}" if known else "the model has no linear layer as a submodule"
+    linear_names = ", ".join(dict.fromkeys(map(_shorten_layer_name, linear)))
+    advice = (
+        f"the model's linear layers are {linear_names}"
+        if linear_names
+        else "the model has no linear layer as a submodule"
+    )
     if lora.targets == "all-linear":
-        vocabulary = getattr(module, "get_output_embeddings", lambda: None)()
-        targets = [name for name in linear if layers[name] is not vocabulary]
+        output_layer = getattr(module, "get_output_embeddings", lambda: None)()
+        targets = [name for name in linear if layers[name] is not output_layer]
     else:
         targets = list(lora.targets or _find_default_targets(module))
     if not targets:
         raise ScenarioError(f"model.lora.targets: name the layers that get an adapter; {advice}")
-    if missing := [target for target in targets if not any(_matches(name, target) for name in layers)]:
-        if whole := [target for target in missing if any(_matches(name, target) for name, _ in module.named_modules())]:
-            raise ScenarioError(f"model.lora.targets: {whole[0]!r} trains in full, so it needs no adapter; remove it")
+    if missing := [target for target in targets if not any(_matches_target(name, target) for name in layers)]:
+        if fully_trained := [
+            target for target in missing if any(_matches_target(name, target) for name, _ in module.named_modules())
+        ]:
+            raise ScenarioError(f"model.lora.targets: {fully_trained[0]!r} is already trained in full; remove it")
         raise ScenarioError(f"model.lora.targets: no layer matches {', '.join(map(repr, missing))}; {advice}")
     for name, layer in layers.items():
-        if name not in linear and any(_matches(name, target) for target in targets):
+        if name not in linear and any(_matches_target(name, target) for target in targets):
             what = "never called by its attention layer" if id(layer) in bypassed else f"of type {type(layer).__name__}"
             raise ScenarioError(f"model.lora.targets: {name} is {what}, so it cannot have an adapter; {advice}")
     return targets
 
 
 def _find_default_targets(module: nn.Module) -> list[str]:
-    """Return peft's usual targets for the architecture of a Hugging Face model; none for any other module."""
-    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
+    """Return peft's default LoRA target layers for a Hugging Face architecture. Other modules have no default."""
+    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as DEFAULT_TARGETS
 
     kinds = (getattr(getattr(part, "config", None), "model_type", None) for part in module.modules())
-    return next((list(USUAL[kind]) for kind in kinds if kind in USUAL), [])
+    return next((list(DEFAULT_TARGETS[kind]) for kind in kinds if kind in DEFAULT_TARGETS), [])
 
 
 def _find_trained_modules(module: nn.Module, wanted: str) -> list[nn.Module]:
-    found = [layer for name, layer in module.named_modules() if _matches(name, wanted)]
-    if not found:
+    matches = [layer for name, layer in module.named_modules() if _matches_target(name, wanted)]
+    if not matches:
         known = ", ".join(name for name, _ in module.named_children())
         raise ScenarioError(f"model.lora.train: no module matches {wanted!r}; the top-level modules are {known}")
-    return found
+    return matches
 
 
-def _matches(name: str, target: str) -> bool:
+def _matches_target(name: str, target: str) -> bool:
     return name == target or name.endswith(f".{target}")
 
 
-def _short_name(name: str) -> str:
-    """Return the last part of a layer's name, together with its container if that part is a number."""
+def _shorten_layer_name(name: str) -> str:
+    """Shorten a layer's dotted name for a message: keep its last part, or its last two parts if it ends in a number."""
     parts = name.split(".")
     return ".".join(parts[-2:]) if parts[-1].isdigit() else parts[-1]
 
@@ -191,7 +204,7 @@ def _is_linear(layer: nn.Module) -> bool:
 
 
 def _is_transposed(layer: nn.Module) -> bool:
-    """Return whether a layer is GPT-2's `Conv1D`, a linear layer that stores its weight as (n, m)."""
+    """Return whether a layer is GPT-2's `Conv1D`, a linear layer that stores its weight transposed."""
     from transformers.pytorch_utils import Conv1D
 
     return isinstance(layer, Conv1D)

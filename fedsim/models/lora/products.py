@@ -1,4 +1,8 @@
-"""Sums, norms and inner products of low-rank matrices L_i R_i, with `left` (k, m, q) and `right` (k, q, n)."""
+"""Sums, norms and inner products of low-rank matrices, such as LoRA updates, computed from their factors.
+
+Matrix i is the product `left[i] @ right[i]`. `left` has the shape (count, rows, rank), and `right` has the shape
+(count, rank, columns).
+"""
 
 from __future__ import annotations
 
@@ -7,12 +11,12 @@ import torch
 
 from fedsim.core.sums import Vector
 
-_BLOCK = 1 << 22
-"""The most entries of a temporary Gram matrix."""
+_MAX_GRAM_ENTRIES = 1 << 22
+"""The maximum number of entries in a temporary Gram matrix, which limits the memory use."""
 
 
 def multiply(left: Vector, right: Vector) -> Vector:
-    """Return `left @ right` in float64, with last bits that depend neither on threads nor on memory alignment.
+    """Return `left @ right` in float64. The result is bitwise independent of thread count and memory alignment.
 
     NumPy's `@` does not guarantee that. PyTorch runs on one thread here, and its copies are aligned.
     """
@@ -22,17 +26,17 @@ def multiply(left: Vector, right: Vector) -> Vector:
 
 
 def sum_products(left: Vector, right: Vector) -> Vector:
-    """Return sum_i L_i R_i (m, n).
+    """Return the sum of the matrix products `left[i] @ right[i]` over all i.
 
     >>> sum_products(np.array([[[2.0], [0.0]], [[0.0], [2.0]]]), np.array([[[1.0, 1.0]], [[3.0, -3.0]]])).tolist()
     [[2.0, 2.0], [6.0, -6.0]]
     """
-    return multiply(*_join(left, right))
+    return multiply(*_concatenate_factors(left, right))
 
 
 def square_norm_of_sum(left: Vector, right: Vector) -> float:
-    """Return |sum_i L_i R_i|^2 in the Frobenius norm, without forming the sum if its rank is low."""
-    wide, tall = _join(left, right)
+    """Return the squared Frobenius norm of the sum of all `left[i] @ right[i]`. A low-rank sum is never formed."""
+    wide, tall = _concatenate_factors(left, right)
     (m, rank), n = wide.shape, tall.shape[1]
     if rank * (m + n) < m * n:
         # Rounding can make the result negative. `maximum` keeps NaN, unlike `max`.
@@ -41,25 +45,28 @@ def square_norm_of_sum(left: Vector, right: Vector) -> float:
 
 
 def square_norms(left: Vector, right: Vector) -> Vector:
-    """Return |L_i R_i|^2 (k,), which is the trace of (L_i' L_i)(R_i R_i')."""
+    """Return the squared Frobenius norm of each matrix product `left[i] @ right[i]`, without forming the products."""
     norms: Vector = (multiply(left.swapaxes(1, 2), left) * multiply(right, right.swapaxes(1, 2))).sum(axis=(1, 2))
     return norms
 
 
 def inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
-    """Return the matrix (k, k) of <L_i R_i, L_j R_j>, or with `crossed` that of <L_i R_j, L_j R_i>."""
+    """Return the Frobenius inner products between all pairs of the low-rank matrices `left[i] @ right[i]`.
+
+    With `crossed`, entry (i, j) is the inner product of `left[i] @ right[j]` and `left[j] @ right[i]`.
+    """
     count, _, rank = left.shape
-    wide, tall = _join(left, right)
-    found, step = np.empty((count, count)), max(1, _BLOCK // (count * rank * rank))
+    wide, tall = _concatenate_factors(left, right)
+    products, step = np.empty((count, count)), max(1, _MAX_GRAM_ENTRIES // (count * rank * rank))
     for first in range(0, count, step):
         part = slice(first * rank, (first + step) * rank)
         lefts = multiply(wide[:, part].T, wide).reshape(-1, rank, count, rank)  # L_i' L_j
         rights = multiply(tall[part], tall.T).reshape(-1, rank, count, rank)  # R_i R_j'
-        found[first : first + step] = np.einsum("iajb,ibja->ij" if crossed else "iajb,iajb->ij", lefts, rights)
-    return found
+        products[first : first + step] = np.einsum("iajb,ibja->ij" if crossed else "iajb,iajb->ij", lefts, rights)
+    return products
 
 
-def _join(left: Vector, right: Vector) -> tuple[Vector, Vector]:
-    """Put the L_i side by side (m, k q), and the R_i on top of each other (k q, n)."""
+def _concatenate_factors(left: Vector, right: Vector) -> tuple[Vector, Vector]:
+    """Concatenate low-rank factors along the rank axis, so that one matrix product gives the sum of their products."""
     count, m, rank = left.shape
     return left.swapaxes(0, 1).reshape(m, count * rank), right.reshape(count * rank, right.shape[2])

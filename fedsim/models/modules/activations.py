@@ -10,11 +10,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 LIVE_TENSORS = 3
-"""An operation's input and output, and a residual or a softmax of that size, exist at the same time."""
+"""The number of activations of the largest size that are assumed to exist at once: an operation's input, its output,
+and a residual or a softmax."""
 
 
 def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
-    """Return the bytes per example that a forward pass on the batch x (B, ...) needs, even without gradients.
+    """Estimate the bytes of memory per example that a forward pass on the batch `x` needs, even without gradients.
 
     The estimate is `LIVE_TENSORS` times the largest tensor that is computed from x, including the output. It depends
     only on shapes, so it is the same on every machine.
@@ -22,10 +23,10 @@ def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
     >>> measure_forward_bytes(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
     1200
     """
-    with torch.no_grad(), _LargestActivation(x) as watched:
+    with torch.no_grad(), _LargestActivation(x) as recorder:
         output = module(x)
     # TorchScript hides its operations, so the output is counted separately.
-    largest: int = max(watched.largest, *map(_count_bytes, _find_tensors([x, output])))
+    largest: int = max(recorder.largest, *map(_count_bytes, _find_tensors([x, output])))
     return LIVE_TENSORS * -(-largest // len(x))
 
 

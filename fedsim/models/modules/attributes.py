@@ -15,7 +15,7 @@ STANDARD = frozenset(vars(nn.Module()))
 
 
 class AttributeSnapshot:
-    """A snapshot of the attributes of a module and its submodules.
+    """A snapshot of the Python attributes of a PyTorch module and its submodules, to undo later changes to them.
 
     Tensors, submodules and hooks keep their identity. Plain data and instances of user classes are copied. Objects from
     libraries are kept by reference.
@@ -24,31 +24,31 @@ class AttributeSnapshot:
     def __init__(self, module: nn.Module) -> None:
         # A TorchScript module keeps its state outside its Python attributes.
         parts = [part for part in module.modules() if not isinstance(part, ScriptModule)]
-        self._same = {id(one): one for one in (*parts, *module.parameters(), *module.buffers())}
-        self._kept = [
+        self._by_identity = {id(item): item for item in (*parts, *module.parameters(), *module.buffers())}
+        self._saved = [
             (part, self._copy_attributes(vars(part)), self._hash_mutable_attributes(vars(part))) for part in parts
         ]
 
     def put_back(self) -> None:
         """Restore the attributes of every submodule, and delete those that were added since the snapshot."""
-        for part, kept, digests in self._kept:
-            now = vars(part)
-            for name in now.keys() - kept.keys():
-                del now[name]
-            same = self._hash_mutable_attributes(now)
-            for name, value in kept.items():
+        for part, saved, digests in self._saved:
+            current = vars(part)
+            for name in current.keys() - saved.keys():
+                del current[name]
+            current_digests = self._hash_mutable_attributes(current)
+            for name, value in saved.items():
                 if name in STANDARD and isinstance(value, dict):
-                    now[name].clear()  # Keep the same dictionary, because hook handles refer to it.
-                    now[name].update(value)
+                    current[name].clear()  # Keep the same dictionary, because hook handles refer to it.
+                    current[name].update(value)
                 elif name not in digests:
-                    now[name] = value
-                elif same.get(name) != digests[name]:
-                    now[name] = self._copy(value)
+                    current[name] = value
+                elif current_digests.get(name) != digests[name]:
+                    current[name] = self._copy(value)
 
     def _hash_mutable_attributes(self, attributes: dict[str, Any]) -> dict[str, bytes]:
-        """Return digests of the attributes that may be changed in place."""
-        own = {n: v for n, v in attributes.items() if n not in STANDARD and (is_data(v) or is_own(v))}
-        return fingerprint_state(own, self._same)
+        """Return hashes of the module attributes that could be changed in place, such as lists and user objects."""
+        mutable = {n: v for n, v in attributes.items() if n not in STANDARD and (is_data(v) or is_own(v))}
+        return fingerprint_state(mutable, self._by_identity)
 
     def _copy_attributes(self, attributes: dict[str, Any]) -> dict[str, Any]:
         digests = self._hash_mutable_attributes(attributes)
@@ -59,6 +59,6 @@ class AttributeSnapshot:
 
     def _copy(self, value: Any) -> Any:
         try:
-            return copy.deepcopy(value, dict(self._same))
+            return copy.deepcopy(value, dict(self._by_identity))
         except Exception:  # A tensor inside an autograd graph cannot be copied.
             return value

@@ -1,4 +1,4 @@
-"""A module's buffers as part of the model: one flat float32 vector (b,) that follows the parameters.
+"""Store a module's buffers, such as BatchNorm statistics, as a flat float32 vector that follows the parameters.
 
 Buffers in float32 or a narrower float type are stored as they are. Integer, boolean and float64 buffers are stored as
 the difference from their initial value, so that constants stay exact. An averaged integer is rounded when it is loaded.
@@ -25,54 +25,54 @@ from fedsim.models.modules.attributes import AttributeSnapshot
 from fedsim.models.modules.trial import are_tensors_equal, restoring_module
 
 AS_IT_IS = (torch.float32, torch.float16, torch.bfloat16)
-"""The types whose values are stored directly, and not as a difference."""
+"""The buffer dtypes whose values are stored directly, and not as a difference from their initial values."""
 _WIDE_INTEGERS = (torch.int64, torch.uint64)
-_CONSTANTS = "_fedsim_constant_buffers"
+_CONSTANTS_ATTRIBUTE = "_fedsim_constant_buffers"
 """The attribute in which `mark_constants` lists a layer's constant buffers."""
 
 
 def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
-    """Return the layout of the buffers that are part of the model under `average`, `local` or `frozen`."""
-    found = [(name, tensor) for name, _, _, tensor in _find_model_buffers(module, mode)]
+    """Return the names and shapes of the buffers that are stored with the model, given the value of `model.buffers`."""
+    buffers = [(name, tensor) for name, _, _, tensor in _find_model_buffers(module, mode)]
     return Buffers(
-        tuple(name for name, _ in found),
-        tuple(tuple(tensor.shape) for _, tensor in found),
-        tuple(0 if name.endswith(RESIDUAL) else tensor.element_size() for name, tensor in found),
+        tuple(name for name, _ in buffers),
+        tuple(tuple(tensor.shape) for _, tensor in buffers),
+        tuple(0 if name.endswith(RESIDUAL) else tensor.element_size() for name, tensor in buffers),
         local=mode == "local",
-        read_only=sum(tensor.numel() for name, tensor in found if name.endswith(RESIDUAL)),
+        read_only=sum(tensor.numel() for name, tensor in buffers if name.endswith(RESIDUAL)),
     )
 
 
 def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
-    """Exclude constant sparse and non-finite buffers from the model. The module is in training mode.
+    """Mark constant buffers that cannot be averaged (sparse or non-finite ones), so that they are not aggregated.
 
-    A forward pass on the batch `x` shows which of these buffers are constant. A running minimum that starts at
-    infinity changes in that pass, so it remains part of the model.
+    The module must be in training mode. A forward pass on the batch `x` shows which of these buffers are constant. A
+    running minimum that starts at infinity changes in that pass, so it remains part of the model.
 
     Raises
     ------
     ScenarioError : the forward pass changes a sparse buffer.
     """
     candidates = [
-        (name, owner, key, tensor.detach().clone())
-        for name, owner, key, tensor in _find_model_buffers(module, mode)
+        (name, layer, key, tensor.detach().clone())
+        for name, layer, key, tensor in _find_model_buffers(module, mode)
         if tensor.layout != torch.strided or (tensor.is_floating_point() and not tensor.isfinite().all())
     ]
     if not candidates:
         return
     attributes = AttributeSnapshot(module)
     with restoring_module(module), torch.no_grad():
-        with suppress(Exception):  # The trial on real examples reports a forward pass that fails.
+        with suppress(Exception):  # A later check on real examples reports a forward pass that fails.
             module(x)
         changed = [
-            (now := owner._buffers[key]) is None or not are_tensors_equal(now, first)
-            for _, owner, key, first in candidates
+            (current := layer._buffers[key]) is None or not are_tensors_equal(current, initial)
+            for _, layer, key, initial in candidates
         ]
     attributes.put_back()
-    for (name, owner, key, first), changes in zip(candidates, changed, strict=True):
+    for (name, layer, key, initial), changes in zip(candidates, changed, strict=True):
         if not changes:
-            vars(owner)[_CONSTANTS] = (*vars(owner).get(_CONSTANTS, ()), key)
-        elif first.layout != torch.strided:
+            vars(layer)[_CONSTANTS_ATTRIBUTE] = (*vars(layer).get(_CONSTANTS_ATTRIBUTE, ()), key)
+        elif initial.layout != torch.strided:
             raise ScenarioError(
                 f"model.buffers: the forward pass changes the sparse buffer {name}, and sparse buffers cannot be "
                 "averaged; use a dense tensor"
@@ -80,7 +80,7 @@ def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
 
 
 def set_training_mode(module: nn.Module, mode: str) -> None:
-    """Put a module into training mode. Under `frozen`, normalization layers keep using their running statistics."""
+    """Put a module into training mode. With `model.buffers: frozen`, normalization layers stay in evaluation mode."""
     module.train()
     for part in find_running_norm_layers(module) if mode == "frozen" else ():
         part.eval()
@@ -98,7 +98,7 @@ def _tracks_statistics(part: nn.Module) -> bool:
 
 @contextmanager
 def evaluation_mode(parts: Sequence[nn.Module]) -> Iterator[None]:
-    """Put layers into evaluation mode for the duration of the block."""
+    """Put layers into evaluation mode inside a `with` block, and restore their modes afterward."""
     before = [(module, module.training) for part in parts for module in part.modules()]
     for part in parts:
         part.eval()
@@ -110,109 +110,114 @@ def evaluation_mode(parts: Sequence[nn.Module]) -> Iterator[None]:
 
 
 class ModuleBuffers:
-    """Reads and writes the buffers of one module as one vector. The module must already be on its device."""
+    """Reads and writes a PyTorch module's buffers as one flat vector. The module must already be on its device."""
 
     def __init__(self, module: nn.Module, mode: str) -> None:
-        self._kept = [
-            (owner, key, tensor, tensor.clone()) for _, owner, key, tensor in _find_model_buffers(module, mode)
+        self._stored = [
+            (layer, key, tensor, tensor.clone()) for _, layer, key, tensor in _find_model_buffers(module, mode)
         ]
-        mine = {id(tensor) for _, _, tensor, _ in self._kept}
-        others = ((owner, key, tensor) for _, owner, key, tensor in _iterate_buffers(module) if id(tensor) not in mine)
+        stored_ids = {id(tensor) for _, _, tensor, _ in self._stored}
+        others = (
+            (layer, key, tensor) for _, layer, key, tensor in _iterate_buffers(module) if id(tensor) not in stored_ids
+        )
         # PyTorch counts in-place writes in `_version`, which is cheaper to compare than a large table of values.
-        self._others = [(owner, key, tensor, tensor.clone(), tensor._version) for owner, key, tensor in others]
-        self.size = sum(tensor.numel() for _, _, tensor, _ in self._kept)
+        self._others = [(layer, key, tensor, tensor.clone(), tensor._version) for layer, key, tensor in others]
+        self.size = sum(tensor.numel() for _, _, tensor, _ in self._stored)
 
     @classmethod
     def from_module(cls, module: nn.Module, mode: str) -> ModuleBuffers | None:
-        """Return the buffers of a module, or None if it has no buffers at all."""
+        """Return an object that reads and writes a module's buffers, or None if the module has no buffers."""
         return cls(module, mode) if any(True for _ in module.buffers()) else None
 
     def read(self) -> Tensor:
-        """Return the current buffers, (b,) float32."""
+        """Return the current values of the module's buffers as one flat float32 vector."""
         parts = []
-        for owner, key, _, first in self._kept:
-            now = owner._buffers[key]
-            if now is None or now.shape != first.shape:
+        for layer, key, _, initial in self._stored:
+            current = layer._buffers[key]
+            if current is None or current.shape != initial.shape:
                 raise ValueError(
                     f"the module replaced its buffer {key} with a tensor of another shape; a buffer must keep its shape"
                 )
-            parts.append(_encode(now.detach(), first).reshape(-1))
+            parts.append(_encode_buffer(current.detach(), initial).reshape(-1))
         return torch.cat(parts) if parts else torch.zeros(0)
 
-    def decode(self, place: int, rows: Tensor) -> Tensor:
-        """Return the values (C, *shape) that the entries (C, n) of the model's buffer number `place` represent."""
-        first = self._kept[place][3]
-        return _decode(rows.reshape(-1, *first.shape), first)
+    def decode(self, index: int, rows: Tensor) -> Tensor:
+        """Convert flat float32 rows, one per client, to values of buffer number `index` in its own shape and dtype."""
+        initial = self._stored[index][3]
+        return _decode_buffer(rows.reshape(-1, *initial.shape), initial)
 
     def find_changed(self, before: Tensor) -> list[str]:
-        """Return the names of the buffers that differ from `before` (b,), or from their initial values."""
-        parts = torch.split(before, [first.numel() for _, _, _, first in self._kept])
-        found = [
+        """Return the names of the buffers that differ from the flat vector `before`.
+
+        Buffers that are not part of that vector are compared with their initial values.
+        """
+        parts = torch.split(before, [initial.numel() for _, _, _, initial in self._stored])
+        changed = [
             key
-            for (owner, key, _, first), part in zip(self._kept, parts, strict=True)
-            if (now := owner._buffers[key]) is None
-            or not torch.equal(now.detach(), _decode(part.view(first.shape), first))
+            for (layer, key, _, initial), part in zip(self._stored, parts, strict=True)
+            if (current := layer._buffers[key]) is None
+            or not torch.equal(current.detach(), _decode_buffer(part.view(initial.shape), initial))
         ]
-        return found + [
+        return changed + [
             key
-            for owner, key, tensor, _, version in self._others
-            if owner._buffers[key] is not tensor or tensor._version != version
+            for layer, key, tensor, _, version in self._others
+            if layer._buffers[key] is not tensor or tensor._version != version
         ]
 
     def load(self, vector: Tensor) -> None:
-        """Set the model's buffers from a vector (b,), and reset all other buffers to their initial values."""
-        parts = torch.split(vector, [first.numel() for _, _, _, first in self._kept])
+        """Set the module's buffers from a flat vector. Buffers that are not in the vector get their initial values."""
+        parts = torch.split(vector, [initial.numel() for _, _, _, initial in self._stored])
         with torch.no_grad():
-            for (owner, key, tensor, first), part in zip(self._kept, parts, strict=True):
-                owner._buffers[key] = tensor  # The module may have replaced the tensor.
-                tensor.copy_(_decode(part.view(first.shape), first))
-            for place, (owner, key, tensor, first, version) in enumerate(self._others):
-                if owner._buffers[key] is not tensor or tensor._version != version:
-                    owner._buffers[key] = tensor
-                    tensor.copy_(first)
-                    self._others[place] = (owner, key, tensor, first, tensor._version)
+            for (layer, key, tensor, initial), part in zip(self._stored, parts, strict=True):
+                layer._buffers[key] = tensor  # The module may have replaced the tensor.
+                tensor.copy_(_decode_buffer(part.view(initial.shape), initial))
+            for index, (layer, key, tensor, initial, version) in enumerate(self._others):
+                if layer._buffers[key] is not tensor or tensor._version != version:
+                    layer._buffers[key] = tensor
+                    tensor.copy_(initial)
+                    self._others[index] = (layer, key, tensor, initial, tensor._version)
 
 
-def _encode(now: Tensor, first: Tensor) -> Tensor:
-    """Return the float32 entries that represent a buffer whose initial value is `first`."""
-    if now.dtype in AS_IT_IS:
-        return now.float()
-    if now.dtype == first.dtype and now.dtype in _WIDE_INTEGERS:  # float64 is exact only up to 2^53.
-        return (now.view(torch.int64) - first.view(torch.int64)).float()
-    return (now.double() - first.double()).float()
+def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
+    """Convert a buffer to float32 for aggregation. Integers and float64 become differences from the initial value."""
+    if current.dtype in AS_IT_IS:
+        return current.float()
+    if current.dtype == initial.dtype and current.dtype in _WIDE_INTEGERS:  # float64 is exact only up to 2^53.
+        return (current.view(torch.int64) - initial.view(torch.int64)).float()
+    return (current.double() - initial.double()).float()
 
 
-def _decode(part: Tensor, first: Tensor) -> Tensor:
-    """Return the buffer that float32 entries represent; the inverse of `_encode`."""
-    if first.dtype in AS_IT_IS:
-        return part.to(first.dtype)
-    if first.dtype in _WIDE_INTEGERS:
+def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:
+    """Convert a buffer's stored float32 values back to its own dtype, adding the initial value where needed."""
+    if initial.dtype in AS_IT_IS:
+        return part.to(initial.dtype)
+    if initial.dtype in _WIDE_INTEGERS:
         # Only the lowest bit goes through float64, so that a tie still rounds to the even integer.
-        odd = first.view(torch.int64) & 1
-        return (first.view(torch.int64) - odd + (odd + part.double()).round().long()).view(first.dtype)
-    value = first.double() + part.double()
-    return (value if first.dtype.is_floating_point else value.round()).to(first.dtype)
+        odd = initial.view(torch.int64) & 1
+        return (initial.view(torch.int64) - odd + (odd + part.double()).round().long()).view(initial.dtype)
+    value = initial.double() + part.double()
+    return (value if initial.dtype.is_floating_point else value.round()).to(initial.dtype)
 
 
 def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
-    """Yield (name, owner, key, tensor) for each buffer that is part of the model."""
-    # The change of a LoRA base is part of the model in every mode, and comes last.
-    for name, owner, key, tensor in sorted(_iterate_buffers(module), key=lambda found: found[2] == RESIDUAL):
+    """Yield (full name, layer, attribute name, tensor) for each buffer that is stored with the model's parameters."""
+    # FedEx-LoRA's change to a pretrained weight is part of the model in every mode, and comes last.
+    for name, layer, key, tensor in sorted(_iterate_buffers(module), key=lambda entry: entry[2] == RESIDUAL):
         if mode == "frozen" and key != RESIDUAL:
             continue
-        if key not in owner._non_persistent_buffers_set and key not in vars(owner).get(_CONSTANTS, ()):
+        if key not in layer._non_persistent_buffers_set and key not in vars(layer).get(_CONSTANTS_ATTRIBUTE, ()):
             if tensor.is_complex():
                 raise ScenarioError(
                     f"model.buffers: the buffer {name} is complex and cannot be averaged; use `buffers: frozen`"
                 )
-            yield name, owner, key, tensor
+            yield name, layer, key, tensor
 
 
 def _iterate_buffers(module: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
-    """Yield every buffer once, in the module's order."""
+    """Yield (full name, layer, attribute name, tensor) for every buffer of a module, once each and in order."""
     seen: set[int] = set()
-    for place, owner in module.named_modules():
-        for key, tensor in owner._buffers.items():
+    for path, layer in module.named_modules():
+        for key, tensor in layer._buffers.items():
             if tensor is not None and id(tensor) not in seen:
                 seen.add(id(tensor))
-                yield f"{place}.{key}" if place else key, owner, key, tensor
+                yield f"{path}.{key}" if path else key, layer, key, tensor

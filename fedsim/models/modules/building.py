@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 BYTES_PER_PARAMETER = 16
-"""A lower bound for training: the global model, a client's weights, their gradient and the update, all in float32."""
+"""The minimum memory for training one parameter: the global model, a client's weights, their gradient and the update,
+all in float32."""
 
 
 def build(
@@ -41,7 +42,7 @@ def build(
     tokens: bool = False,
     fields: InputFields | None = None,
 ) -> nn.Module:
-    """Return the module in training mode.
+    """Build the PyTorch module of a model config, and return it in training mode.
 
     `tokens` means that the examples are integers, and `fields` that an example is a row that holds a dict of arrays.
 
@@ -69,7 +70,7 @@ def build(
 
 
 def _check_size(config: Model, module: nn.Module) -> None:
-    """Reject a model that cannot fit. In a container, exceeding the limit kills the process without an error."""
+    """Reject a model that is too large for the available memory, before the system kills the process."""
     count = sum(value.numel() for value in list_trainable(module))
     limit, name = memory_limit()
     if BYTES_PER_PARAMETER * count > limit:
@@ -80,7 +81,7 @@ def _check_size(config: Model, module: nn.Module) -> None:
 
 
 def build_layout(module: nn.Module, mode: str = "average") -> Layout:
-    """Return the names and shapes of the trainable parameters and of the model's buffers, in the module's order.
+    """Return the names and shapes of a module's trainable parameters and stored buffers, in the module's order.
 
     `mode` is `model.buffers`. Frozen parameters are not part of the layout, and are never sent.
     """
@@ -90,38 +91,38 @@ def build_layout(module: nn.Module, mode: str = "average") -> Layout:
 
 
 def list_trainable(module: nn.Module) -> list[nn.Parameter]:
-    """Return the trainable parameters, in the order of the layout."""
+    """Return a module's trainable parameters, in the order in which they appear in the flat parameter vector."""
     return [value for value in module.parameters() if value.requires_grad]
 
 
 def flatten_module(module: nn.Module, mode: str = "average") -> Parameters:
-    """Return the module's current parameters and buffers as one vector (d + b,)."""
+    """Return a module's trainable parameters, followed by its buffers, as one flat float32 vector."""
     parts = [value.detach().reshape(-1) for value in list_trainable(module)]
-    held: Parameters = torch.cat([*parts, ModuleBuffers(module, mode).read()]).cpu().numpy().astype(np.float32)
-    return held
+    vector: Parameters = torch.cat([*parts, ModuleBuffers(module, mode).read()]).cpu().numpy().astype(np.float32)
+    return vector
 
 
 def _build_seeded_module(
     config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool, fields: InputFields | None
 ) -> nn.Module:
-    """Build a module whose initial values matter, with generators seeded by `key`, and check that it can train."""
-    kind = torch.int64 if tokens else torch.float32
+    """Build a module with the global random generators seeded by `key`, and check that it can be trained."""
+    dtype = torch.int64 if tokens else torch.float32
     with generators.restoring_generators():
         generators.seed_from_key(key)
         try:
             module: Any = config.module(input_shape, num_classes)
-            made = isinstance(module, nn.Module)
-            if made:
+            is_module = isinstance(module, nn.Module)
+            if is_module:
                 if isinstance(config, OwnModule):
                     adapt_calls(module, fields)
-                _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=kind))
+                _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=dtype))
         except Exception as error:
             if is_allocation_error(error.__cause__ or error):
                 raise CapacityError(f"model: {config.name}: {describe_allocation_error()}") from error
             if isinstance(error, FedsimError):
                 raise
             raise ScenarioError(f"model: {config.name}: {format_error(error)}") from error
-        if not made:
+        if not is_module:
             raise ScenarioError(f"model: {config.name} returns {type(module).__name__}, not a torch.nn.Module")
         if generators.was_reseeded(key):
             raise ScenarioError(
@@ -130,7 +131,7 @@ def _build_seeded_module(
             )
         lora = find_lora(config)
         if lora is not None:
-            if config.start_file is not None:  # The file holds the base, under the names that it has without adapters.
+            if config.start_file is not None:  # The file uses the parameter names from before adapters are added.
                 load_file(module, config.start_file)
             add_adapters(module, lora, config.find_head(module))
     if lines := [f"model: {config.name}: {line}" for line in _check_trainable(module)]:
@@ -141,17 +142,17 @@ def _build_seeded_module(
     set_training_mode(module, config.buffer_mode)
     if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
-        # clients a host has trained before.
+        # clients a worker process has trained before.
         torch._C._jit_set_profiling_mode(False)
     with generators.restoring_generators():
         generators.seed_from_key(key)
-        mark_constants(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=kind))
-    whole: nn.Module = module
-    return whole
+        mark_constants(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=dtype))
+    built: nn.Module = module
+    return built
 
 
 def _materialize_lazy_layers(module: nn.Module, example: torch.Tensor) -> None:
-    """Pass one example (1, ...) through a module with lazy layers, so that they create their parameters."""
+    """Pass one example through a module with lazy layers, such as `nn.LazyLinear`, so that they create parameters."""
     if any(isinstance(part, LazyModuleMixin) for part in module.modules()):
         with torch.no_grad():
             module.eval()(example)  # In training mode, batch normalization rejects a single example.

@@ -22,7 +22,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def adapt_calls(module: nn.Module, fields: InputFields | None) -> None:
-    """Add the hooks that unpack rows of `fields` into the module's arguments, and that return its logits.
+    """Add forward hooks that unpack packed dict inputs into a module's arguments, and extract its output's logits.
 
     Raises
     ------
@@ -40,7 +40,7 @@ def adapt_calls(module: nn.Module, fields: InputFields | None) -> None:
 
 
 def unpack_fields(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
-    """Split rows x (B, W) into their arrays. If they are padded, cut the sequences to the batch's longest.
+    """Split a batch of packed rows into a dict of input tensors, and trim padding beyond the longest sequence.
 
     >>> from fedsim.core.input_fields import InputField
     >>> both = InputFields(tuple(InputField(name, (3,), "int64") for name in ("input_ids", "attention_mask")), True)
@@ -48,23 +48,25 @@ def unpack_fields(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
     [[7, 8], [9, 0]]
     """
     columns = fields.columns
-    found = {one.name: x[:, columns[one.name]].reshape(len(x), *one.shape) for one in fields.fields}
+    tensors = {field.name: x[:, columns[field.name]].reshape(len(x), *field.shape) for field in fields.fields}
     if fields.padded:
-        mask = found[ATTENTION_MASK]
+        mask = tensors[ATTENTION_MASK]
         positions = torch.arange(1, mask.shape[1] + 1, device=x.device)
         longest = int((positions * (mask != 0)).max()) or mask.shape[1]
-        found = {name: one[:, :longest] if one.shape[1:2] == mask.shape[1:] else one for name, one in found.items()}
-    return {one.name: found[one.name].to(getattr(torch, one.dtype)).contiguous() for one in fields.fields}
+        tensors = {
+            name: value[:, :longest] if value.shape[1:2] == mask.shape[1:] else value for name, value in tensors.items()
+        }
+    return {field.name: tensors[field.name].to(getattr(torch, field.dtype)).contiguous() for field in fields.fields}
 
 
 def cuts_padding(module: nn.Module) -> bool:
-    """Return whether the length of a module's inputs depends on the rows of the batch."""
+    """Return whether a module trims padding per batch, so that its sequence length varies between batches."""
     return any(isinstance(hook, _UnpackFields) and hook.fields.padded for hook in module._forward_pre_hooks.values())
 
 
 @dataclass(frozen=True)
 class _UnpackFields:
-    """A forward pre-hook. The module receives the fields named in `keywords`, or the whole dict if that is None."""
+    """A forward pre-hook that unpacks dict inputs. It passes `keywords` by name, or the whole dict if that is None."""
 
     fields: InputFields
     keywords: tuple[str, ...] | None
@@ -72,22 +74,26 @@ class _UnpackFields:
     def __call__(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         if len(args) != 1 or not isinstance(args[0], Tensor) or kwargs.keys() & self.fields.columns.keys():
             return None
-        found = unpack_fields(args[0], self.fields)
+        tensors = unpack_fields(args[0], self.fields)
         if self.keywords is None:
-            return (found,), kwargs
-        return (), {name: found[name] for name in self.keywords} | kwargs
+            return (tensors,), kwargs
+        return (), {name: tensors[name] for name in self.keywords} | kwargs
 
 
 def _choose_keywords(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
-    """Return the fields that `forward` takes by name, or None if it takes the dict as its only required argument."""
+    """Return the names of the inputs that a module's `forward` takes as keywords, or None if it takes one dict."""
     parameters = inspect.signature(module.forward).parameters.values()
-    named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
-    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
-    keywords = tuple(name for name in fields.columns if takes_any or any(one.name == name for one in named))
-    lacking = [one.name for one in named if one.default is one.empty and one.name not in keywords]
+    named = [
+        parameter for parameter in parameters if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    ]
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    keywords = tuple(name for name in fields.columns if takes_any or any(parameter.name == name for parameter in named))
+    lacking = [
+        parameter.name for parameter in named if parameter.default is parameter.empty and parameter.name not in keywords
+    ]
     if keywords and not lacking:
         return keywords
-    if len(lacking) <= 1 and not any(one.name in fields.columns for one in named):
+    if len(lacking) <= 1 and not any(parameter.name in fields.columns for parameter in named):
         return None
     raise ScenarioError(
         f"model: forward needs the argument {lacking[0]}, but the inputs are {', '.join(fields.columns)}; "
@@ -99,5 +105,5 @@ def _extract_logits(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, 
     if isinstance(output, Tensor) or "labels" in kwargs:
         return output
     logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", None)
-    # A base in 16 bits returns its own dtype. transformers also computes the loss in float32.
+    # A 16-bit pretrained model returns its own dtype. transformers also computes the loss in float32.
     return logits.float() if isinstance(logits, Tensor) else output

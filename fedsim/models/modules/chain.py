@@ -1,4 +1,4 @@
-"""Recognize a custom module that is a plain MLP, so that the faster `stack` kernel can train it."""
+"""Recognize a custom module that is a plain MLP, so that batched matrix products can train many clients at once."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from torch.nn import functional
 
 from fedsim.models.modules.tracing import trace
 
-_FLAT: frozenset[Any] = frozenset({"flatten", "view", "reshape", torch.flatten, torch.reshape})
-_RELU: frozenset[Any] = frozenset({"relu", "relu_", torch.relu, torch.relu_, functional.relu, functional.relu_})
-_SHAPE: frozenset[Any] = frozenset({"size", getattr, operator.getitem, len, operator.mul})
-_NOTHING: frozenset[Any] = frozenset({"contiguous", "float"})
+_FLATTEN_OPS: frozenset[Any] = frozenset({"flatten", "view", "reshape", torch.flatten, torch.reshape})
+_RELU_OPS: frozenset[Any] = frozenset({"relu", "relu_", torch.relu, torch.relu_, functional.relu, functional.relu_})
+_SHAPE_OPS: frozenset[Any] = frozenset({"size", getattr, operator.getitem, len, operator.mul})
+_IDENTITY_OPS: frozenset[Any] = frozenset({"contiguous", "float"})
 
 
 def is_chain(module: nn.Module, x: Tensor) -> bool:
-    """Return whether the module applies linear layers with biases, and ReLU between them, to the flattened example.
+    """Return whether a module is a plain MLP: linear layers with biases and ReLU between them, on flattened inputs.
 
     torch.fx traces the forward pass. The traced layers must then reproduce the module's outputs and gradients, both on
-    the batch `x` (B, *input_shape) and on its first example, because the graph does not show gradient hooks.
+    the batch `x` and on its first example, because the graph does not show gradient hooks.
     """
     try:
         steps = _trace_layers(module)
@@ -34,23 +34,23 @@ def is_chain(module: nn.Module, x: Tensor) -> bool:
     alternating = all((one is None) != (other is None) for one, other in pairwise(steps))
     if not layers or not alternating or steps[0] is None or steps[-1] is None:
         return False
-    mine = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
-    if mine != [id(value) for value in module.parameters() if value.requires_grad]:
+    traced_ids = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
+    if traced_ids != [id(value) for value in module.parameters() if value.requires_grad]:
         return False  # The order differs, a layer is used twice, or some parameters are frozen.
     return all(_matches_layers(module, layers, part) for part in (x, x[:1]))
 
 
 def _matches_layers(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
-    theirs = [value for layer in layers for value in (layer.weight, layer.bias)]
-    mine = [value.detach().requires_grad_() for value in theirs]  # The same values without their hooks.
+    originals = [value for layer in layers for value in (layer.weight, layer.bias)]
+    copies = [value.detach().requires_grad_() for value in originals]  # The same values without their hooks.
     h = x.flatten(1)
-    for depth, (weight, bias) in enumerate(zip(mine[::2], mine[1::2], strict=True)):
+    for depth, (weight, bias) in enumerate(zip(copies[::2], copies[1::2], strict=True)):
         if h.shape[1] != weight.shape[1]:
             return False
         h = functional.linear(h.relu() if depth else h, weight, bias)
     output = module(x)
     return torch.equal(output, h) and all(
-        map(torch.allclose, _compute_gradients(output, theirs), _compute_gradients(h, mine))
+        map(torch.allclose, _compute_gradients(output, originals), _compute_gradients(h, copies))
     )
 
 
@@ -59,7 +59,7 @@ def _compute_gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, .
 
 
 def _trace_layers(module: nn.Module) -> list[nn.Linear | None] | None:
-    """Return the linear layers in the order of use, with None for each ReLU. Return None for any other operation."""
+    """Trace a module, and return its linear layers in order, with None for each ReLU. Return None if it is no MLP."""
     if isinstance(module, nn.Linear):
         return [module] if _is_plain_layer(module, nn.Linear) else None
     graph = trace(module)
@@ -67,11 +67,11 @@ def _trace_layers(module: nn.Module) -> list[nn.Linear | None] | None:
     steps: list[nn.Linear | None] = []
     for node in graph.nodes:
         part = parts[node.target] if node.op == "call_module" else None
-        if node.op in ("placeholder", "output") or node.target in _SHAPE | _NOTHING:
+        if node.op in ("placeholder", "output") or node.target in _SHAPE_OPS | _IDENTITY_OPS:
             continue
         if isinstance(part, nn.Linear) and _is_plain_layer(part, nn.Linear) and part.bias is not None:
             steps.append(part)
-        elif (part is not None and _is_plain_layer(part, nn.ReLU)) or node.target in _RELU:
+        elif (part is not None and _is_plain_layer(part, nn.ReLU)) or node.target in _RELU_OPS:
             steps.append(None)
         elif not (_is_flatten_node(node, part) and not steps) and not (
             part is not None and _is_plain_layer(part, nn.Identity)
@@ -81,7 +81,7 @@ def _trace_layers(module: nn.Module) -> list[nn.Linear | None] | None:
 
 
 def _is_flatten_node(node: fx.Node, part: nn.Module | None) -> bool:
-    return node.target in _FLAT if part is None else _is_plain_layer(part, nn.Flatten)
+    return node.target in _FLATTEN_OPS if part is None else _is_plain_layer(part, nn.Flatten)
 
 
 def _is_plain_layer(part: nn.Module, kind: type[nn.Module]) -> bool:

@@ -15,7 +15,7 @@ from fedsim.models.lora.factors import RESIDUAL
 
 
 def enable_checkpointing(module: nn.Module) -> None:
-    """Make a module recompute its activations. Its gradients do not change.
+    """Turn on gradient checkpointing, so that a module recomputes its activations. Its gradients do not change.
 
     A model of transformers uses that library's implementation. In any other module, the blocks are the elements with
     parameters of the outermost `nn.ModuleList` and `nn.Sequential` containers.
@@ -24,15 +24,15 @@ def enable_checkpointing(module: nn.Module) -> None:
     ------
     ScenarioError : the module has no such blocks.
     """
-    if not _enable(module):
+    if not _enable_in_blocks(module):
         raise ScenarioError(
             "client.gradient_checkpointing: the model has no blocks to recompute; put its layers into an nn.ModuleList "
             "or an nn.Sequential, or remove this key"
         )
 
 
-def _enable(module: Any) -> bool:
-    """Enable checkpointing in a part of a model, and return whether it has any blocks."""
+def _enable_in_blocks(module: Any) -> bool:
+    """Turn on gradient checkpointing in a module and its children. Return whether any block is checkpointed."""
     if getattr(module, "supports_gradient_checkpointing", False):
         # The reentrant form does not work with `torch.autograd.grad`.
         # Newer versions of transformers have renamed the method.
@@ -41,17 +41,17 @@ def _enable(module: Any) -> bool:
         return True
     if isinstance(module, torch.jit.ScriptModule):
         return False
-    is_container, found = isinstance(module, nn.ModuleList | nn.Sequential), False
+    is_container, has_blocks = isinstance(module, nn.ModuleList | nn.Sequential), False
     for child in module.children():
         if is_container and _is_block(child):
-            child.forward, found = MethodType(_forward_with_checkpoint, child), True
+            child.forward, has_blocks = MethodType(_forward_with_checkpoint, child), True
         else:
-            found |= _enable(child)
-    return found
+            has_blocks |= _enable_in_blocks(child)
+    return has_blocks
 
 
 def _is_block(part: nn.Module) -> bool:
-    """Return whether a container's element is a layer with parameters that its class's `forward` computes."""
+    """Return whether a layer can be checkpointed as one block: it has parameters and uses its class's `forward`."""
     is_container = isinstance(part, nn.ModuleList | nn.ModuleDict | torch.jit.ScriptModule)
     has_own_blocks = getattr(part, "supports_gradient_checkpointing", False)
     return not (is_container or has_own_blocks or "forward" in vars(part)) and any(True for _ in part.parameters())
@@ -60,8 +60,8 @@ def _is_block(part: nn.Module) -> bool:
 def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> Any:
     from torch.utils.checkpoint import checkpoint  # This takes seconds, because it imports torch._dynamo.
 
-    def forward(*given: Any) -> Any:
-        return type(block).forward(block, *given, **options)
+    def forward(*arguments: Any) -> Any:
+        return type(block).forward(block, *arguments, **options)
 
     if not torch.is_grad_enabled():
         return forward(*inputs)
@@ -69,7 +69,7 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
         (layer, key, value.clone())
         for layer in block.modules()
         for key, value in layer._buffers.items()
-        if value is not None and key != RESIDUAL  # That one is large, and training never changes it.
+        if value is not None and key != RESIDUAL  # FedEx-LoRA's residual is large, and training never changes it.
     ]
     return checkpoint(
         forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_earlier_buffers(buffers))
@@ -78,7 +78,7 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
 
 @contextmanager
 def _using_earlier_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
-    """Give the recomputation copies of the buffers from before the forward pass, so statistics are updated once."""
+    """Use saved copies of the buffers while activations are recomputed, so that BatchNorm updates only once."""
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:
         layer._buffers[key] = before

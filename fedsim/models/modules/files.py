@@ -14,36 +14,36 @@ from fedsim.models.starting import Weights
 
 
 def load_file(module: nn.Module, weights: Weights) -> None:
-    """Set every parameter and every persistent buffer of a module to its value in the file.
+    """Load a module's parameters and persistent buffers from a safetensors file.
 
     Raises
     ------
     ScenarioError : the file is not in safetensors format, or its names or shapes differ from the module's. The error
         lists every difference.
     """
-    place = f"model.init.file: {weights.file}"
-    assert weights.content is not None, "the driver reads the file"
+    prefix = f"model.init.file: {weights.file}"
+    assert weights.content is not None, "the main process reads the file before it builds the module"
     try:
         saved = load(weights.content)
     except SafetensorError as error:
-        raise ScenarioError(f"{place} is not a safetensors file: {error}") from error
+        raise ScenarioError(f"{prefix} is not a safetensors file: {error}") from error
     wanted = module.state_dict(keep_vars=True)
     names = match_names(saved, wanted)
-    found = {names[name]: value for name, value in saved.items()}
+    loaded = {names[name]: value for name, value in saved.items()}
     # A tied tensor needs only one of its names. The format cannot store sparse tensors.
     needed = {id(value): name for name, value in reversed(wanted.items()) if value.layout == torch.strided}
-    present = {id(wanted[name]) for name in found if name in wanted}
+    present = {id(wanted[name]) for name in loaded if name in wanted}
     lines = [f"lacks {name}" for key, name in reversed(needed.items()) if key not in present]
-    lines += [f"holds {name}, which the model does not have" for name in found if name not in wanted]
+    lines += [f"holds {name}, which the model does not have" for name in loaded if name not in wanted]
     lines += [
         f"holds {name} of shape {tuple(value.shape)}, but the model expects shape {tuple(wanted[name].shape)}"
-        for name, value in found.items()
+        for name, value in loaded.items()
         if name in wanted and value.shape != wanted[name].shape
     ]
     if lines:
-        raise ScenarioError("\n".join(f"{place} {line}" for line in lines))
+        raise ScenarioError("\n".join(f"{prefix} {line}" for line in lines))
     with torch.no_grad():
-        for name, value in found.items():
+        for name, value in loaded.items():
             if wanted[name].layout == torch.strided:
                 wanted[name].copy_(value)
             else:
@@ -51,7 +51,7 @@ def load_file(module: nn.Module, weights: Weights) -> None:
 
 
 def match_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, str]:
-    """Map each name in a file to the module's name for the same tensor. A name without a match maps to itself.
+    """Map each tensor name in a weights file to the module's name for it. A name without a match maps to itself.
 
     `DataParallel` and `DistributedDataParallel` add `module.` to the names of the module that they wrap, and
     `torch.compile` adds `_orig_mod.`. Either side may have been wrapped, as a whole or in parts. An exact match takes
@@ -63,13 +63,15 @@ def match_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, st
     for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):
         if all(name.startswith(prefix) and name.removeprefix(prefix) in wanted for name in saved):
             return {name: name.removeprefix(prefix) for name in saved}
-    theirs, ours = _map_unwrapped_names(saved), _map_unwrapped_names(wanted)
-    matches = {name: ours[bare] for bare, name in theirs.items() if bare in ours and name not in wanted}
+    saved_names, module_names = _map_unwrapped_names(saved), _map_unwrapped_names(wanted)
+    matches = {
+        name: module_names[bare] for bare, name in saved_names.items() if bare in module_names and name not in wanted
+    }
     return {name: matches.get(name, name) for name in saved}
 
 
 def _map_unwrapped_names(names: Collection[str]) -> dict[str, str]:
-    """Map names without the wrappers' parts to the full names, and leave out the ambiguous ones."""
+    """Map tensor names with `module.` and `_orig_mod.` removed to the full names. Ambiguous names are left out."""
     groups: dict[str, list[str]] = {}
     for name in names:
         *path, key = name.split(".")

@@ -12,11 +12,11 @@ from fedsim.models.modules.sharing import call_with
 from fedsim.task import Loss
 
 CHUNK_ELEMENTS = 1 << 22
-"""The most Jacobian entries that are held in memory at once."""
+"""The maximum number of Jacobian entries that are held in memory at once."""
 
 
 def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Tensor) -> Tensor:
-    """Return the diagonal Fisher information (d,) at the named `weights`, summed over the examples x (B, ...).
+    """Return the diagonal Fisher information of a module at `weights`, as a flat vector summed over the batch `x`.
 
     For one example it is E_{y ~ p(.|x)} (grad log p)^2, where p is the model's predicted distribution.
 
@@ -24,33 +24,35 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
     processed in chunks whose size depends only on the module.
     """
 
-    def scores(parameters: dict[str, Tensor], one: Tensor) -> Tensor:
-        found = loss.scores(call_with(module, parameters, one.unsqueeze(0)))
-        assert found is not None, "checked before a run begins"
-        return found.reshape(-1)
+    def scores(parameters: dict[str, Tensor], example: Tensor) -> Tensor:
+        values = loss.scores(call_with(module, parameters, example.unsqueeze(0)))
+        assert values is not None, "scenario validation rejects a loss without Fisher scores"
+        return values.reshape(-1)
 
-    if x.is_cuda and any(isinstance(part, nn.RNNBase) for part in module.modules()):
+    if x.is_cuda and any(isinstance(chunk_size, nn.RNNBase) for chunk_size in module.modules()):
         return _compute_by_autograd(scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
     rows = scores(weights, x[0]).numel()
-    part = max(1, CHUNK_ELEMENTS // (size * rows))  # The chunk size affects rounding, so only the module decides it.
-    each = vmap(jacrev(scores), in_dims=(None, 0))
+    chunk_size = max(
+        1, CHUNK_ELEMENTS // (size * rows)
+    )  # The chunk size affects rounding, so only the module decides it.
+    compute_jacobians = vmap(jacrev(scores), in_dims=(None, 0))
     total = torch.zeros(size, dtype=torch.float64, device=x.device)
-    for first in range(0, len(x), part):
+    for first in range(0, len(x), chunk_size):
         try:
-            found = each(weights, x[first : first + part])  # by name, (B, rows, *shape)
+            jacobians = compute_jacobians(weights, x[first : first + chunk_size])  # Each is (batch, rows, *shape).
         except torch.OutOfMemoryError:
             raise
         except RuntimeError:  # torch.func cannot transform this module
             return _compute_by_autograd(scores, weights, x)
-        total += torch.cat([found[name].square().sum((0, 1)).flatten() for name in weights]).double()
+        total += torch.cat([jacobians[name].square().sum((0, 1)).flatten() for name in weights]).double()
     return total
 
 
 def _compute_by_autograd(
     scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
 ) -> Tensor:
-    """Compute `compute_fisher_information` with one backward pass for each example and score.
+    """Compute the diagonal Fisher information with one backward pass for each example and model output.
 
     This serves modules that `torch.func` cannot transform, which on a GPU includes all recurrent ones. cuDNN is turned
     off because it has no backward pass for a recurrent module in eval mode.

@@ -6,17 +6,17 @@ import torch
 from torch import Tensor, nn
 
 IMAGE_POSITIONS = 200
-"""How often a weight is used for one image of 224 x 224 pixels, roughly, in a vision transformer or a ResNet."""
+"""Roughly how often a vision transformer or a ResNet uses each weight for one image of 224 x 224 pixels."""
 
 
 def estimate_pretrained_flops(module: nn.Module, tokens: int | None) -> float:
-    """Estimate the operations of a forward pass over `tokens` tokens, or over one image, without running it.
+    """Estimate the floating-point operations of a forward pass over a token sequence or an image, without running it.
 
     >>> estimate_pretrained_flops(nn.Sequential(nn.Embedding(9, 3), nn.Linear(3, 4)), tokens=10)
     240.0
     """
     layers = (layer for layer in module.modules() if not isinstance(layer, nn.Embedding))
-    weights = sum(one.numel() for layer in layers for one in layer.parameters(recurse=False) if one.dim() > 1)
+    weights = sum(weight.numel() for layer in layers for weight in layer.parameters(recurse=False) if weight.dim() > 1)
     return 2.0 * weights * (tokens or IMAGE_POSITIONS)
 
 

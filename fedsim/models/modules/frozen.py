@@ -1,4 +1,4 @@
-"""A hash of the tensors that a run depends on but does not store in its checkpoints."""
+"""Hash a model's frozen tensors, which a run depends on but does not store in its checkpoints."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
     digest = sha256()
     for name, tensor in sorted(tensors.items()):
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
-        for part in _dense_parts(tensor.detach().cpu()):
+        for part in _split_into_dense_tensors(tensor.detach().cpu()):
             digest.update(part.reshape(-1).contiguous().view(torch.uint8).numpy().data)
     return digest.hexdigest() if tensors else None
 
 
 def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
-    """Yield frozen parameters, buffers whose initial values matter in every round, and tensors in attributes."""
+    """Yield the tensors that checkpoints omit: frozen parameters, initial buffers, and tensors in plain attributes."""
     yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
     for name, value in module.named_buffers():
         # Other types are stored as a difference from the initial value. BatchNorm's counter is not a weight.
@@ -63,14 +63,14 @@ def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]
             yield f"{name} {value.dtype} {value.shape}", torch.tensor(list(content))
     elif isinstance(value, dict | list | tuple):
         items = value if isinstance(value, dict) else dict(enumerate(value))
-        for place, (key, item) in enumerate(items.items()):
+        for index, (key, item) in enumerate(items.items()):
             # The text of other keys may contain a memory address.
-            yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else place}", item, seen)
+            yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else index}", item, seen)
     elif isinstance(value, nn.Module) or is_own(value):
         yield from _find_unregistered_tensors(name, getattr(value, "__dict__", None), seen)
 
 
-def _dense_parts(tensor: Tensor) -> tuple[Tensor, ...]:
+def _split_into_dense_tensors(tensor: Tensor) -> tuple[Tensor, ...]:
     if tensor.layout != torch.strided:
         sparse = tensor.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
         return sparse.indices(), sparse.values()

@@ -1,8 +1,8 @@
-"""Hold the large frozen parameters of a model once per machine.
+"""Share a model's large frozen parameters between processes, so that each machine holds them only once.
 
-The trainers and evaluators of the driver, of its hosts and of the runs of a study each build the module. `share_frozen`
-moves the frozen parameters of each copy into one memory segment. A parameter is replaced only by bytes that were
-compared with its own, so sharing cannot change a result.
+The main process, the workers and the runs of a study each build their own copies of the module for training and
+evaluation. `share_frozen` moves the frozen parameters of each copy into one memory segment. A parameter is replaced
+only by identical bytes, so sharing cannot change a result.
 
 On Linux a segment is an anonymous, sealed file. Other processes of the same user find it through an empty marker file
 whose name gives the holder's process id and file descriptor. The system frees the segment when its last user ends, even
@@ -27,18 +27,19 @@ from torch import Tensor, nn
 from fedsim.system.portable import release_freed_memory
 
 SMALLEST_TENSOR = 256 << 10
-"""Smaller parameters stay private. They include those that depend on the seed, such as a frozen factor of LoRA."""
+"""The minimum size in bytes of a frozen parameter that is shared between processes. Smaller ones include those that
+depend on the seed, such as a frozen LoRA factor."""
 SMALLEST_BASE = 8 << 20
-"""A model with fewer bytes of large frozen parameters is left as it is."""
+"""A model's frozen parameters are shared between processes only if the large ones add up to this many bytes."""
 _ALIGNMENT = 64
 _COMPARED_BYTES = 1 << 20
 
 _segments: weakref.WeakSet[Segment] = weakref.WeakSet()
-"""The segments that modules of this process use."""
+"""The shared memory segments that the modules of this process use."""
 
 
 def share_frozen(module: nn.Module, device: torch.device | None = None, *, writable: bool = False) -> dict[str, Tensor]:
-    """Point the large frozen parameters of a module on the CPU to memory that equal modules share.
+    """Move a CPU module's large frozen parameters to shared memory, which all copies of the same model use.
 
     Parameters
     ----------
@@ -49,8 +50,10 @@ def share_frozen(module: nn.Module, device: torch.device | None = None, *, writa
 
     Returns
     -------
-    The shared values by parameter name. Nobody may modify them.
+    The shared values by parameter name. They must not be modified.
 
+    Examples
+    --------
     >>> first, second = (nn.Embedding.from_pretrained(torch.ones(1 << 16, 64)) for _ in range(2))
     >>> [*share_frozen(first)], [*share_frozen(second)], first.weight.data_ptr() == second.weight.data_ptr()
     (['weight'], ['weight'], True)
@@ -79,7 +82,10 @@ def have_equal_bytes(one: Tensor, other: Tensor) -> bool:
 
 
 class Segment:
-    """An open file with the frozen parameters of one model. The segment owns the descriptor `file`."""
+    """A memory-mapped file with the frozen parameters of one model, which several processes can share.
+
+    The segment owns the file descriptor `file`, and closes it.
+    """
 
     def __init__(self, file: int, key: str, frozen: Mapping[str, Tensor]) -> None:
         self.key, self._file, self._offsets = key, file, _compute_offsets(frozen)
@@ -88,7 +94,7 @@ class Segment:
         self._copies = {"cpu": self.map_tensors()}
 
     def map_tensors(self) -> dict[str, Tensor]:
-        """Return the parameters in a new copy-on-write mapping."""
+        """Map the shared file into memory as copy-on-write, and return the frozen parameters as views of it."""
         memory = mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)
         return {
             name: torch.frombuffer(memory, dtype=dtype, count=shape.numel(), offset=self._offsets[name]).view(shape)
@@ -96,18 +102,18 @@ class Segment:
         }
 
     def get_tensor(self, name: str, device: torch.device) -> Tensor:
-        """Return this process's copy of a parameter on a device."""
+        """Return a shared frozen parameter on a device. It is copied to each device once per process."""
         copies = self._copies.setdefault(str(device), {})
         if name not in copies:
             copies[name] = self._copies["cpu"][name].to(device)
         return copies[name]
 
     def find_equal(self, frozen: Mapping[str, Tensor]) -> list[str]:
-        """Return the names of the parameters that have the same bytes here."""
+        """Return the names of the given parameters whose bytes equal those in this shared memory segment."""
         return [name for name, value in frozen.items() if have_equal_bytes(value, self._copies["cpu"][name])]
 
     def publish(self, folder: Path) -> None:
-        """Create the marker file that leads other processes to this segment."""
+        """Create the marker file through which other processes find this shared memory segment."""
         marker = folder / f"{self.key}.{os.getpid()}.{self._file}"
         marker.touch()
         weakref.finalize(self, marker.unlink, missing_ok=True)
@@ -129,7 +135,7 @@ def _find_shareable(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return each parameter's position in a segment. It keeps its alignment, on which MKL's rounding can depend."""
+    """Return each parameter's byte offset in shared memory. Alignment is kept, because it can affect MKL's rounding."""
     offsets, end = {}, 0
     for name, value in frozen.items():
         offsets[name] = end + (value.data_ptr() - end) % _ALIGNMENT
@@ -138,13 +144,15 @@ def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
 
 
 def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[Segment, list[str]]:
-    """Return a segment that holds most of the bytes of the parameters, and the names of those that it holds."""
-    form = [(name, value.dtype, value.shape) for name, value in frozen.items()], _compute_offsets(frozen)
-    key, total = sha256(repr(form).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
+    """Find or create shared memory that holds most of the given parameters. Return it and the names that it holds."""
+    signature = [(name, value.dtype, value.shape) for name, value in frozen.items()], _compute_offsets(frozen)
+    key, total = sha256(repr(signature).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
     with _lock_marker_folder() as folder:
         for segment in _list_segments(key, frozen, folder):
             names = segment.find_equal(frozen)
-            if 2 * sum(frozen[name].nbytes for name in names) > total:  # Otherwise it is another model of this form.
+            if (
+                2 * sum(frozen[name].nbytes for name in names) > total
+            ):  # Otherwise it is another model with these shapes.
                 break
         else:
             segment, names = Segment(_write_file(key, frozen), key, frozen), [*frozen]
@@ -158,17 +166,17 @@ def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) 
     """Yield the shared memory segments that may fit a model: this process's first, then those of other processes."""
     yield from [segment for segment in _segments if segment.key == key]
     for marker in [] if folder is None else sorted(folder.glob("*.*.*")):
-        theirs, process, file = marker.name.split(".", 2)
+        marker_key, process, file = marker.name.split(".", 2)
         path = f"/proc/{process}/fd/{file}"
         with suppress(OSError):  # The holder may end at any moment.
-            if not os.path.exists(path) or not os.readlink(path).startswith(f"/memfd:fedsim-frozen-{theirs}"):
+            if not os.path.exists(path) or not os.readlink(path).startswith(f"/memfd:fedsim-frozen-{marker_key}"):
                 marker.unlink()  # Its process was killed.
-            elif theirs == key and process != str(os.getpid()):
+            elif marker_key == key and process != str(os.getpid()):
                 yield Segment(os.open(path, os.O_RDONLY | os.O_CLOEXEC), key, frozen)
 
 
 def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
-    """Write the parameters into a new anonymous file, and return its descriptor."""
+    """Write frozen parameters into a new anonymous file for sharing, and return its file descriptor."""
     seals = hasattr(os, "memfd_create")
     flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING if seals else 0
     with open(os.memfd_create(f"fedsim-frozen-{key}", flags), "wb") if seals else tempfile.TemporaryFile() as file:
@@ -185,7 +193,7 @@ def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
 
 @contextmanager
 def _lock_marker_folder() -> Iterator[Path | None]:
-    """Yield the user's folder of marker files, or None if there can be none.
+    """Lock and yield the folder in which processes announce their shared memory. Yield None if it is unavailable.
 
     The folder is locked, so that processes that start together create only one segment.
     """

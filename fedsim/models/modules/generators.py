@@ -21,7 +21,7 @@ CPU = torch.device("cpu")
 
 @contextmanager
 def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
-    """Restore all global generators at the end of the block."""
+    """Restore the global random generators of Python, NumPy and PyTorch at the end of a `with` block."""
     with borrowed_generators():
         others = _list_torch_generators(device)[1:]  # `borrowed_generators` restores the CPU generator.
         states = [generator.get_state() for generator in others]
@@ -33,7 +33,7 @@ def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
 
 
 def seed_from_key(key: int, device: torch.device = CPU) -> None:
-    """Seed all global generators with a key. Call this only inside `restoring_generators`."""
+    """Seed the global random generators of Python, NumPy and PyTorch. Call this only inside `restoring_generators`."""
     random.seed(key)
     np.random.seed(key % 2**32)  # noqa: NPY002
     for generator in _list_torch_generators(device):  # torch.manual_seed would take a hundred times as long.
@@ -46,7 +46,7 @@ def was_reseeded(key: int) -> bool:
 
 
 def has_drawn_since_seeding(key: int, device: torch.device = CPU) -> bool:
-    """Return whether a random number was drawn after `seed_from_key(key, device)`."""
+    """Return whether any global random generator has been used since it was seeded with `key`."""
     now = _capture_generator_state(device)
     with restoring_generators(device):
         seed_from_key(key, device)
@@ -55,8 +55,8 @@ def has_drawn_since_seeding(key: int, device: torch.device = CPU) -> bool:
 
 def _capture_generator_state(device: torch.device) -> tuple[Any, ...]:
     legacy: Any = np.random.get_state()  # noqa: NPY002
-    words = [generator.get_state().numpy().tobytes() for generator in _list_torch_generators(device)]
-    return (*words, legacy[1].tobytes(), legacy[2:], random.getstate())
+    states = [generator.get_state().numpy().tobytes() for generator in _list_torch_generators(device)]
+    return (*states, legacy[1].tobytes(), legacy[2:], random.getstate())
 
 
 def _list_torch_generators(device: torch.device) -> list[torch.Generator]:
@@ -64,5 +64,5 @@ def _list_torch_generators(device: torch.device) -> list[torch.Generator]:
         return [torch.default_generator]
     # The default GPU generators exist only after CUDA is initialized.
     torch.cuda.init()  # type: ignore[no-untyped-call]
-    place = torch.cuda.current_device() if device.index is None else device.index
-    return [torch.default_generator, torch.cuda.default_generators[place]]
+    index = torch.cuda.current_device() if device.index is None else device.index
+    return [torch.default_generator, torch.cuda.default_generators[index]]

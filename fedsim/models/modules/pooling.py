@@ -7,7 +7,7 @@ from torch.nn.functional import max_pool2d
 
 
 def pool_and_relu(x: Tensor) -> Tensor:
-    """Apply 2x2 max pooling and then ReLU to x (B, channels, H, W). This equals the reverse order, and is cheaper.
+    """Apply 2x2 max pooling and then ReLU to a batch of images. This equals the reverse order, and is cheaper.
 
     The pooling uses the channels-last memory format, for which PyTorch's CPU kernel is vectorized. The result keeps
     that format, which also speeds up the next convolution.
@@ -16,7 +16,7 @@ def pool_and_relu(x: Tensor) -> Tensor:
 
 
 def store_channels_last(x: Tensor) -> Tensor:
-    """Return x (B, channels, H, W) in the channels-last format. Unlike `memory_format=`, this works under `vmap`."""
+    """Return a batch of images in the channels-last memory format. Unlike `memory_format=`, this works under `vmap`."""
     return x.permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2)
 
 

@@ -15,7 +15,7 @@ def call_with(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) ->
     """Return `module(x)` computed with other parameter values, named as in `named_parameters()`.
 
     `torch.func.functional_call` alone swaps the parameters of a layer once for each name of the layer, and then
-    restores the wrong ones. This function names each slot once, so the module is unchanged afterwards.
+    restores the wrong ones. This function replaces each parameter once, so the module is unchanged afterwards.
     """
     if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
         return call_with(nn.Sequential(module), {f"0.{name}": value for name, value in parameters.items()}, x)
@@ -54,15 +54,15 @@ def find_shared_memory(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
 
 
 def _have_overlapping_storage(tensors: list[Tensor]) -> bool:
-    """Return whether any byte of their common storage belongs to two of the tensors."""
+    """Return whether any two of the tensors, which are views of one storage, overlap in memory."""
     used = torch.zeros(tensors[0].untyped_storage().nbytes(), dtype=torch.bool)
     for tensor in tensors:
         width = tensor.element_size()
         strides = [*(stride * width for stride in tensor.stride()), 1]
-        own = used.as_strided((*tensor.shape, width), strides, tensor.storage_offset() * width)
-        if own.any():
+        occupied = used.as_strided((*tensor.shape, width), strides, tensor.storage_offset() * width)
+        if occupied.any():
             return True
-        own.fill_(True)
+        occupied.fill_(True)
     return False
 
 

@@ -12,7 +12,7 @@ _TRACING = threading.Lock()
 
 
 def trace(module: nn.Module) -> fx.Graph:
-    """Return the graph of a module's forward pass.
+    """Trace a module's forward pass with torch.fx, and return its graph.
 
     While it traces, torch.fx intercepts the calls of all modules in the process. Another thread may be evaluating a
     model at that time, so its calls are passed on.
@@ -22,7 +22,7 @@ def trace(module: nn.Module) -> fx.Graph:
 
 
 class _ThreadTracer(fx.Tracer):
-    """Records only the calls of the thread that created it."""
+    """A torch.fx tracer that records only the calls made by the thread that created it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class _ThreadTracer(fx.Tracer):
     def call_module(
         self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        """Record a call of a layer, or run it for another thread."""
+        """Record a layer's call in the graph. A call from another thread is run normally instead."""
         if threading.get_ident() != self._thread:
             return forward(*args, **kwargs)
         return super().call_module(m, forward, args, kwargs)

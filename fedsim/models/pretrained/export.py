@@ -25,25 +25,27 @@ _PEFT_TASKS = {"sequence_classification": "SEQ_CLS", "causal_lm": "CAUSAL_LM"}
 
 
 def fits_in_adapter(config: Model, module: nn.Module) -> bool:
-    """Return whether an adapter, loaded onto the original base, has all parameters of a trained model with `lora`."""
+    """Return whether a LoRA-trained model can be exported as a peft adapter without losing trained parameters."""
     if isinstance(config, HuggingFace) and config.start_file is not None:  # The base is not the one at `model.path`.
         return False
     # peft loads a trained layer into a copy, so a layer that is tied to it would keep its pretrained values.
-    saved = tuple(f"{name}." for name in _find_whole_layers(config, module))
+    saved = tuple(f"{name}." for name in _find_fully_trained_layers(config, module))
     trained = (name for name, value in module.named_parameters(remove_duplicate=False) if value.requires_grad)
     return all(name.startswith(saved) or name.endswith((factor_suffix("A"), factor_suffix("B"))) for name in trained)
 
 
-def _find_whole_layers(config: Model, module: nn.Module) -> set[str]:
-    """Return the names of the layers that train in full beside the adapters."""
+def _find_fully_trained_layers(config: Model, module: nn.Module) -> set[str]:
+    """Return the names of the layers, such as a classifier head, that are trained in full beside the LoRA adapters."""
     lora = find_lora(config)
     assert lora is not None, "only a model with `lora` has an adapter"
-    whole = [*config.find_head(module), *lora.train]
-    return {name for name, _ in module.named_modules() if any(f".{name}".endswith(f".{one}") for one in whole)}
+    patterns = [*config.find_head(module), *lora.train]
+    return {
+        name for name, _ in module.named_modules() if any(f".{name}".endswith(f".{pattern}") for pattern in patterns)
+    }
 
 
 def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Path) -> None:
-    """Write the files that `peft.PeftModel.from_pretrained(base, folder)` loads.
+    """Export the trained LoRA adapter as the files that `peft.PeftModel.from_pretrained(base, folder)` loads.
 
     Parameters
     ----------
@@ -52,7 +54,7 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Pat
     trained : the trained tensors by name.
     folder : an existing folder.
     """
-    layers = _find_whole_layers(config, module)
+    layers = _find_fully_trained_layers(config, module)
     factors = [f"{name}.lora_{factor}." for name, _ in adapted_layers(module) for factor in "AB"]
     prefixes = (*factors, *(f"{name}." for name in layers))
     tensors = {
@@ -75,7 +77,7 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Pat
 
 
 def write_merged(config: Model, module: nn.Module, trained: Arrays, classes: Sequence[str], folder: Path) -> None:
-    """Write the whole model in float32, with any adapters merged into its weights.
+    """Export the whole trained model in float32, with any LoRA adapters merged into its weights.
 
     A Hugging Face model is written with `save_pretrained`, together with its tokenizer or image processor. Any other
     module is written as the file model.safetensors.

@@ -13,15 +13,15 @@ from pathlib import Path
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import place_of
 
-_SETTINGS = ("*.json", "*.txt", "*.model", "*.jinja", "*.tiktoken")
-"""The files of the configuration, the tokenizer and the image processor."""
-_WEIGHTS = ("model*.safetensors", "pytorch_model*.bin")
-"""The formats of the weights, in order of preference. Only one of them is downloaded."""
+_SETTINGS_PATTERNS = ("*.json", "*.txt", "*.model", "*.jinja", "*.tiktoken")
+"""The name patterns of a model's files for its configuration, its tokenizer and its image processor."""
+_WEIGHTS_PATTERNS = ("model*.safetensors", "pytorch_model*.bin")
+"""The name patterns of a model's weight files, in order of preference. Only one format is downloaded."""
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The files of a model on this machine.
+    """The location of a pretrained model's files on this machine.
 
     Attributes
     ----------
@@ -34,7 +34,7 @@ class Snapshot:
     files: tuple[str, ...] = ()
 
     def is_complete(self) -> bool:
-        """Return whether the downloaded files are on this machine."""
+        """Return whether all downloaded files of the model exist on this machine."""
         return all((self.folder / name).is_file() for name in self.files)
 
 
@@ -45,24 +45,25 @@ def is_folder_path(path: str, folder: str) -> bool:
     )
 
 
-def check_model_folder(place: Path) -> Iterator[str]:
-    """Yield a message if a folder does not hold a model."""
-    if not place.is_dir():
-        yield f"{place} {'is a file' if place.exists() else 'does not exist'}; give a model's folder or its hub name"
-    elif (place / "adapter_config.json").is_file():
-        yield f"{place} holds an adapter; give the base model, or a model with the adapter merged into it"
-    elif not (place / "config.json").is_file():
-        yield f"{place} has no config.json; give a folder that `save_pretrained` wrote"
-    elif not any(next(place.glob(pattern), None) for pattern in _WEIGHTS):
-        yield f"{place} has no weights (model.safetensors or pytorch_model.bin)"
+def check_model_folder(directory: Path) -> Iterator[str]:
+    """Yield an error message if a folder does not hold a pretrained model in the format of transformers."""
+    if not directory.is_dir():
+        problem = "is a file" if directory.exists() else "does not exist"
+        yield f"{directory} {problem}; give a model's folder or its hub name"
+    elif (directory / "adapter_config.json").is_file():
+        yield f"{directory} holds an adapter; give the base model, or a model with the adapter merged into it"
+    elif not (directory / "config.json").is_file():
+        yield f"{directory} has no config.json; give a folder that `save_pretrained` wrote"
+    elif not any(next(directory.glob(pattern), None) for pattern in _WEIGHTS_PATTERNS):
+        yield f"{directory} has no weights (model.safetensors or pytorch_model.bin)"
 
 
 def find_snapshot(path: str, folder: str, revision: str | None, *, with_code: bool) -> Snapshot:
-    """Return the files of a model. A model on the hub is downloaded into the cache of `huggingface_hub`.
+    """Locate the files of a pretrained model. A model on the hub is downloaded into the Hugging Face cache.
 
     Parameters
     ----------
-    path, revision : the keys of `model`.
+    path, revision : the values of `model.path` and `model.revision`.
     folder : where a relative path starts.
     with_code : whether to download the model's Python files too.
 
@@ -72,10 +73,10 @@ def find_snapshot(path: str, folder: str, revision: str | None, *, with_code: bo
     """
     if not is_folder_path(path, folder):
         return _download(path, revision, with_code)
-    place = place_of(path, folder).absolute()
-    for problem in check_model_folder(place):
+    directory = place_of(path, folder).absolute()
+    for problem in check_model_folder(directory):
         raise ScenarioError(f"model.path: {problem}")
-    return Snapshot(place)
+    return Snapshot(directory)
 
 
 @cache  # All runs of a study use the same commit, and the hub is asked once.
@@ -83,12 +84,14 @@ def _download(name: str, revision: str | None, with_code: bool) -> Snapshot:
     from huggingface_hub import snapshot_download, try_to_load_from_cache
     from huggingface_hub.errors import RevisionNotFoundError
 
-    for weights in _WEIGHTS:
-        patterns = [*_SETTINGS, weights, *(["*.py"] if with_code else [])]
+    for weights in _WEIGHTS_PATTERNS:
+        patterns = [*_SETTINGS_PATTERNS, weights, *(["*.py"] if with_code else [])]
         try:
             is_cached = isinstance(try_to_load_from_cache(name, "config.json", revision=revision), str)
             with _hide_progress_bars() if is_cached else nullcontext():
-                found = snapshot_download(name, revision=revision, allow_patterns=patterns, ignore_patterns=["*/*"])
+                downloaded = snapshot_download(
+                    name, revision=revision, allow_patterns=patterns, ignore_patterns=["*/*"]
+                )
         except RevisionNotFoundError as error:
             raise ScenarioError(f"model.revision: {name} has no branch, tag or commit {revision!r}") from error
         except Exception as error:  # The client raises errors of its own, of its HTTP library and of the system.
@@ -97,13 +100,13 @@ def _download(name: str, revision: str | None, with_code: bool) -> Snapshot:
                 f"model.path: {name} is not a folder, and cannot be downloaded from the Hugging Face hub ({reason}); "
                 "check the name and the network, or log in with `hf auth login` if the model is private"
             ) from error
-        place = Path(found)
-        if next(place.glob(weights), None) is not None:
+        directory = Path(downloaded)
+        if next(directory.glob(weights), None) is not None:
             break
-    for problem in check_model_folder(place):
+    for problem in check_model_folder(directory):
         raise ScenarioError(f"model.path: {name} is not a model of the transformers library: {problem}")
-    files = (one.name for one in place.iterdir() if any(fnmatch(one.name, pattern) for pattern in patterns))
-    return Snapshot(place, place.name, tuple(sorted(files)))
+    files = (file.name for file in directory.iterdir() if any(fnmatch(file.name, pattern) for pattern in patterns))
+    return Snapshot(directory, directory.name, tuple(sorted(files)))
 
 
 @contextmanager

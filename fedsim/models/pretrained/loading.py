@@ -24,17 +24,18 @@ if TYPE_CHECKING:
     from fedsim.models.pretrained.files import Snapshot
 
 HEAD = "_fedsim_head"
-"""The attribute of a loaded model that names the layers which are not pretrained or belong to the task."""
-_CLASSES = {
+"""The name of the attribute in which a loaded model lists the layers of its task head."""
+_HEAD_CLASSES = {
     "sequence_classification": ("AutoModelForSequenceClassification", "MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING"),
     "causal_lm": ("AutoModelForCausalLM", "MODEL_FOR_CAUSAL_LM_MAPPING"),
     "image_classification": ("AutoModelForImageClassification", "MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING"),
 }
-"""For each head, the class that loads it and the table of the architectures that have it."""
+"""For each value of `model.head`, the transformers class that loads it, and the table of architectures that support
+it."""
 
 
 class PretrainedOptions(Protocol):
-    """The options that loading a model needs. `fedsim.models.huggingface.HuggingFace` describes them."""
+    """The options that are needed to load a pretrained model. The config class `HuggingFace` implements them."""
 
     @property
     def path(self) -> str: ...  # noqa: D102
@@ -61,14 +62,14 @@ class PretrainedOptions(Protocol):
 
 
 def load_config(model: PretrainedOptions) -> PreTrainedConfig:
-    """Return the model's configuration, with a padding token.
+    """Load a pretrained model's transformers configuration, and set a padding token for sequence classification.
 
     Raises
     ------
     ScenarioError : the configuration cannot be read, needs remote code, or its architecture lacks the head.
     """
-    config: PreTrainedConfig = _load(model, "AutoConfig", "configuration")
-    heads = [head for head in _CLASSES if _has_head(config, head)]
+    config: PreTrainedConfig = _load_pretrained(model, "AutoConfig", "configuration")
+    heads = [head for head in _HEAD_CLASSES if _has_head(config, head)]
     if model.head not in heads and not (model.trust_remote_code and hasattr(config, "auto_map")):
         advice = f"use {' or '.join(heads)}" if heads else "use another model"
         raise ScenarioError(f"model.head: {model.path} ({config.model_type}) cannot be used for {model.head}; {advice}")
@@ -81,16 +82,16 @@ def load_config(model: PretrainedOptions) -> PreTrainedConfig:
 def find_pad_id(config: PreTrainedConfig) -> int:
     """Return the token that pads the inputs: the model's padding token, or else its end-of-sequence token."""
     for name in ("pad_token_id", "eos_token_id"):
-        found = getattr(config.get_text_config(), name, None)
-        found = found[0] if isinstance(found, list) else found
-        if isinstance(found, int) and found >= 0:
-            return found
+        token = getattr(config.get_text_config(), name, None)
+        token = token[0] if isinstance(token, list) else token
+        if isinstance(token, int) and token >= 0:
+            return token
     return 0
 
 
 def load_tokenizer(model: PretrainedOptions) -> PreTrainedTokenizerBase:
     """Return the model's tokenizer. Raise ScenarioError if it has none."""
-    tokenizer: PreTrainedTokenizerBase = _load(model, "AutoTokenizer", "tokenizer")
+    tokenizer: PreTrainedTokenizerBase = _load_pretrained(model, "AutoTokenizer", "tokenizer")
     if len(tokenizer) <= len(tokenizer.all_special_ids):  # Without its files, transformers makes an empty one.
         raise ScenarioError(f"model.path: {model.path} has no tokenizer; save one there with `save_pretrained`")
     return tokenizer
@@ -98,26 +99,26 @@ def load_tokenizer(model: PretrainedOptions) -> PreTrainedTokenizerBase:
 
 def load_image_processor(model: PretrainedOptions) -> BaseImageProcessor:
     """Return the model's image processor. Raise ScenarioError if it has none."""
-    processor: BaseImageProcessor = _load(model, "AutoImageProcessor", "image processor")
+    processor: BaseImageProcessor = _load_pretrained(model, "AutoImageProcessor", "image processor")
     return processor
 
 
 def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
-    """Return the pretrained model with its head. A new head is drawn from torch's global generator.
+    """Load a pretrained model with its task head. A new head is initialized from torch's global random generator.
 
     Raises
     ------
-    ScenarioError : the files cannot be read, or they lack weights of the base.
+    ScenarioError : the files cannot be read, or they lack some pretrained weights.
     """
     config = load_config(model)
     if model.head != "causal_lm":
         config.num_labels = num_outputs
     dtype = "float32" if model.needs_float32 else model.dtype
     options = {"config": config, "dtype": dtype, "ignore_mismatched_sizes": True, "output_loading_info": True}
-    module, report = _load(model, _CLASSES[model.head][0], "weights", **options)
+    module, report = _load_pretrained(model, _HEAD_CLASSES[model.head][0], "weights", **options)
     if hasattr(module.config, "use_cache"):
         module.config.use_cache = False  # The cache of keys and values only helps generation.
-    head = _find_head(model, module, {*report["missing_keys"], *(one[0] for one in report["mismatched_keys"])})
+    head = _find_head(model, module, {*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])})
     setattr(module, HEAD, head)
     if model.train == "head":
         module.requires_grad_(False)
@@ -137,7 +138,7 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
 
 @contextmanager
 def silence_transformers() -> Iterator[None]:
-    """Hide the progress bars and the loading reports of transformers, which every host would print."""
+    """Hide the progress bars and the loading reports of transformers, which every worker would print."""
     level, shows_bars = library_logging.get_verbosity(), library_logging.is_progress_bar_enabled()
     library_logging.set_verbosity_error()
     library_logging.disable_progress_bar()
@@ -149,8 +150,8 @@ def silence_transformers() -> Iterator[None]:
             library_logging.enable_progress_bar()
 
 
-def _load(model: PretrainedOptions, loader: str, what: str, **options: Any) -> Any:
-    """Call `from_pretrained` of one of the Auto classes on the model's folder."""
+def _load_pretrained(model: PretrainedOptions, loader: str, what: str, **options: Any) -> Any:
+    """Load a model, tokenizer or configuration with one of the Auto classes of transformers, and explain any error."""
     folder = model.locate().folder
     try:
         with silence_transformers():
@@ -170,37 +171,43 @@ def _load(model: PretrainedOptions, loader: str, what: str, **options: Any) -> A
 
 
 def _has_head(config: PreTrainedConfig, head: str) -> bool:
-    if type(config) not in getattr(transformers, _CLASSES[head][1]):
+    if type(config) not in getattr(transformers, _HEAD_CLASSES[head][1]):
         return False
     # transformers also has this head for encoders such as BERT, but they would see the token that they must predict.
     is_encoder = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
     return head != "causal_lm" or not is_encoder
 
 
-def _find_head(model: PretrainedOptions, module: PreTrainedModel, drawn: Collection[str]) -> tuple[str, ...]:
-    """Return the layers outside the base, and the base's pooler if its weights were `drawn` instead of loaded."""
+def _find_head(
+    model: PretrainedOptions, module: PreTrainedModel, newly_initialized: Collection[str]
+) -> tuple[str, ...]:
+    """Return the names of a model's task head layers, including a pooler whose weights are newly initialized."""
     outer = {name: layer for name, layer in module.named_children() if layer is not module.base_model}
     head = [name for name, layer in outer.items() if next(layer.parameters(), None) is not None]
     weights = dict(module.named_parameters())
-    inner = sorted(name for name in drawn if name in weights and name.partition(".")[0] not in head)
+    inner = sorted(name for name in newly_initialized if name in weights and name.partition(".")[0] not in head)
     if lacking := [name for name in inner if ".pooler." not in name]:
         raise ScenarioError(
             f"model.path: {model.path} lacks {len(lacking)} of the weights that its config.json describes, such as "
             f"{lacking[0]}, or has them in another shape"
         )
     if model.head == "causal_lm" and model.train != "head":  # This head is pretrained, so LoRA leaves it frozen.
-        head = [name for name in head if any(one in weights and one.startswith(f"{name}.") for one in drawn)]
+        head = [
+            name for name in head if any(key in weights and key.startswith(f"{name}.") for key in newly_initialized)
+        ]
     return (*head, *dict.fromkeys(name.partition(".pooler.")[0] + ".pooler" for name in inner))
 
 
 def _cast_to_float32(layer: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Convert the outputs of a 16-bit base for the head."""
-    return tuple(one.float() if isinstance(one, Tensor) and one.is_floating_point() else one for one in inputs)
+    """A forward pre-hook that converts the 16-bit outputs of a pretrained model to float32 for its task head."""
+    return tuple(
+        value.float() if isinstance(value, Tensor) and value.is_floating_point() else value for value in inputs
+    )
 
 
 @dataclass(frozen=True)
 class _ProcessImages:
-    """A forward pre-hook that passes images (B, c, h, w) with values in [0, 1] through the model's image processor."""
+    """A forward pre-hook that passes a batch of images with values in [0, 1] through the model's image processor."""
 
     processor: BaseImageProcessor
     channels: int
@@ -211,6 +218,6 @@ class _ProcessImages:
             return None
         (x,) = inputs
         pixels = (x * 255).round().clamp(0, 255).to(torch.uint8).expand(-1, self.channels, -1, -1)
-        done = self.processor(list(pixels.cpu().numpy()), input_data_format="channels_first", return_tensors="pt")
+        processed = self.processor(list(pixels.cpu().numpy()), input_data_format="channels_first", return_tensors="pt")
         # Copy, because the alignment of the processor's arrays varies, and it can affect rounding.
-        return (done["pixel_values"].to(x.device, self.dtype, copy=True),)
+        return (processed["pixel_values"].to(x.device, self.dtype, copy=True),)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fedsim.models.huggingface import HuggingFace
 
 _UNLIMITED = 10**9
-"""A tokenizer without a limit reports a length above this."""
+"""The sequence length that stands for no limit. A tokenizer without a limit reports a length above this."""
 _POSITIONS_AFTER_PADDING = frozenset(
     {"camembert", "data2vec-text", "esm", "ibert", "layoutlmv3", "lilt", "longformer", "luke", "markuplm", "mpnet"}
     | {"roberta", "roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl", "xmod"}
@@ -26,7 +26,7 @@ _POSITIONS_AFTER_PADDING = frozenset(
 
 @dataclass(frozen=True)
 class Tokens:
-    """Tokenized rows, without padding.
+    """The token ids and the targets of some texts, without padding.
 
     Attributes
     ----------
@@ -41,7 +41,7 @@ class Tokens:
 
 
 class TextEncoder:
-    """Tokenizes texts with a model's own tokenizer, and cuts them to `max_length` or to the model's limit.
+    """Tokenizes texts with a pretrained model's tokenizer, and truncates them to `max_length` or the model's limit.
 
     Raises
     ------
@@ -60,41 +60,48 @@ class TextEncoder:
         self._end: list[int] = [] if end is None else [end]
 
     def encode_inputs(self, texts: Sequence[str]) -> Tokens:
-        """Tokenize the inputs of a classifier. A long text loses its end, but keeps the tokenizer's special tokens."""
+        """Tokenize the inputs of a classifier. A long text is truncated at its end, but keeps its special tokens."""
         ids = self._tokenize(texts)
-        long = [place for place, row in enumerate(ids) if len(row) > self.max_length]
-        for place in long:
-            ids[place] = self._tokenizer(texts[place], truncation=True, max_length=self.max_length)["input_ids"]
+        long = [index for index, row in enumerate(ids) if len(row) > self.max_length]
+        for index in long:
+            ids[index] = self._tokenizer(texts[index], truncation=True, max_length=self.max_length)["input_ids"]
         return Tokens(ids, None, len(long))
 
     def encode_documents(self, texts: Sequence[str]) -> Tokens:
-        """Tokenize texts for next-token prediction. Each ends with the end-of-sequence token, and all tokens count."""
-        rows = [self._remove_end(row) + self._end for row in self._tokenize(texts)]
-        return self._join([[] for _ in rows], rows)
+        """Tokenize texts for next-token prediction. Each gets an end-of-sequence token, and no token is masked."""
+        rows = [self._remove_end_token(row) + self._end for row in self._tokenize(texts)]
+        return self._join_pairs([[] for _ in rows], rows)
 
     def encode_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> Tokens:
         """Tokenize prompts followed by their responses. Only the tokens of a response count in the loss."""
         if not self._uses_chat_template:
             endings = [row + self._end for row in self._tokenize(responses, special_tokens=False)]
-            return self._join([self._remove_end(row) for row in self._tokenize(prompts)], endings)
+            return self._join_pairs([self._remove_end_token(row) for row in self._tokenize(prompts)], endings)
         starts, ends = zip(*map(self._format_chat, prompts, responses), strict=True)
-        return self._join(self._tokenize(starts, special_tokens=False), self._tokenize(ends, special_tokens=False))
+        return self._join_pairs(
+            self._tokenize(starts, special_tokens=False), self._tokenize(ends, special_tokens=False)
+        )
 
     def _format_chat(self, prompt: str, response: str) -> tuple[str, str]:
-        """Return the text of a conversation up to the response, and the rest of it."""
+        """Apply the chat template to a prompt and a response. Return the text before the response, and the rest."""
         question = {"role": "user", "content": prompt}
         format_turns = self._tokenizer.apply_chat_template
         start = str(format_turns([question], tokenize=False, add_generation_prompt=True))
-        whole = str(format_turns([question, {"role": "assistant", "content": response}], tokenize=False))
+        conversation = str(format_turns([question, {"role": "assistant", "content": response}], tokenize=False))
         # Some templates open a reasoning section only for generation.
-        return start, whole[len(start) :] if whole.startswith(start) else f"{response}{self._tokenizer.eos_token or ''}"
+        return start, conversation[len(start) :] if conversation.startswith(
+            start
+        ) else f"{response}{self._tokenizer.eos_token or ''}"
 
-    def _join(self, prompts: Sequence[list[int]], responses: Sequence[list[int]]) -> Tokens:
+    def _join_pairs(self, prompts: Sequence[list[int]], responses: Sequence[list[int]]) -> Tokens:
         pairs = [
             cut_pair(prompt, response, self.max_length) for prompt, response in zip(prompts, responses, strict=True)
         ]
         labels = ([IGNORE_INDEX] * len(prompt) + response for prompt, response in pairs)
-        num_cut = sum(len(one) + len(other) > self.max_length for one, other in zip(prompts, responses, strict=True))
+        num_cut = sum(
+            len(prompt_ids) + len(response_ids) > self.max_length
+            for prompt_ids, response_ids in zip(prompts, responses, strict=True)
+        )
         # transformers shifts the labels inside its loss. fedsim's targets are already the next tokens.
         return Tokens(
             [prompt + response for prompt, response in pairs], [[*row[1:], IGNORE_INDEX] for row in labels], num_cut
@@ -105,7 +112,7 @@ class TextEncoder:
             ids: list[list[int]] = self._tokenizer(list(texts), add_special_tokens=special_tokens)["input_ids"]
         return ids
 
-    def _remove_end(self, row: list[int]) -> list[int]:
+    def _remove_end_token(self, row: list[int]) -> list[int]:
         return row[:-1] if self._end and row[-1:] == self._end else row
 
 
@@ -121,7 +128,7 @@ def _count_token_positions(config: PreTrainedConfig) -> int:
 
 
 def cut_pair(prompt: list[int], response: list[int], limit: int) -> tuple[list[int], list[int]]:
-    """Cut a prompt and its response to `limit` tokens in all. The response loses its end, and the prompt its start.
+    """Truncate a prompt and its response to `limit` tokens in total: the prompt at its start, the response at its end.
 
     The prompt is cut only as far as is needed to leave half of the limit to the response.
 

@@ -11,7 +11,7 @@ from fedsim.core.config.catalogue import discover
 
 @cache
 def catalogue() -> Mapping[str, type[Any]]:
-    """Return every loss by its name in `task: {loss: ...}`.
+    """Return the config class of each built-in loss, by the name that selects it in `task.loss`.
 
     >>> sorted(catalogue())
     ['bce', 'cross_entropy', 'huber', 'mse', 'token_cross_entropy']

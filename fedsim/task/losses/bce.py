@@ -1,4 +1,4 @@
-"""Binary cross-entropy."""
+"""The loss `bce`: binary cross-entropy with logits."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Bce(ElementwiseLoss):
         return binary_cross_entropy_with_logits(output, y, reduction="none")
 
     def refusal(self, targets: Targets) -> str | None:
-        """Reject masked targets, and labels with more than two classes."""
+        """Return an error message if the targets have masked entries or more than two classes, and None otherwise."""
         if targets.masked:
             return "bce cannot leave out targets of -100; use token_cross_entropy, with two outputs per position"
         if targets.classes > 2:
@@ -41,12 +41,18 @@ class Bce(ElementwiseLoss):
         return None
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return the Fisher scores sqrt(p (1 - p)) z for logits z and p = sigmoid(z). The square root is detached."""
-        chance = output.detach().sigmoid()
-        return (chance * (1.0 - chance)).sqrt() * output
+        """Return sqrt(p (1 - p)) z for logits z and p = sigmoid(z). Its squared gradient is the Fisher information.
+
+        The square root is detached from the graph.
+        """
+        probability = output.detach().sigmoid()
+        return (probability * (1.0 - probability)).sqrt() * output
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return each client's loss, and its gradient scale (sigmoid(z) - y) / K with respect to the K logits z."""
+        """Return each client's weighted binary cross-entropy, and its gradient with respect to the logits.
+
+        For K logits z per example, the gradient is scale * (sigmoid(z) - y) / K.
+        """
         output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
         losses = self.entries(output, wanted).mean(2).mul_(scale).sum(1)
         # In place, because the losses are already computed.

@@ -1,4 +1,4 @@
-"""Softmax cross-entropy."""
+"""The loss `cross_entropy`: softmax cross-entropy for classification."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ class CrossEntropy(Loss):
     stacked: ClassVar[bool] = True
 
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,) from logits (B, C) and labels (B,)."""
+        """Return the cross-entropy of each example, given logits (batch, classes) and labels (batch,)."""
         from torch.nn.functional import cross_entropy
 
         return cross_entropy(output, y, reduction="none")
 
     def outputs(self, targets: Targets) -> int:
-        """Return the number of classes."""
+        """Return the number of output units that the model needs, which is the number of classes."""
         return targets.classes
 
     def refusal(self, targets: Targets) -> str | None:
-        """Reject targets that are not one label per example."""
+        """Return an error message unless the targets are one class label per example."""
         if targets.numbers:
             return "cross_entropy is for class labels, but the targets are numbers; use mse or huber for regression"
         if targets.shape:
@@ -43,7 +43,7 @@ class CrossEntropy(Loss):
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return logits (B, C) and labels (B,) as they are."""
+        """Return the logits and labels unchanged, because they already have the form that the metrics expect."""
         return output, y
 
     def mean(self, output: Tensor, y: Tensor) -> Tensor:
@@ -53,9 +53,9 @@ class CrossEntropy(Loss):
         return cross_entropy(output, y)
 
     def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-        """Return the weighted sum of losses, by a product with the one-hot labels.
+        """Return the sum of the examples' cross-entropies, each multiplied by its weight in `scale`.
 
-        Indexing has no deterministic backward pass on every GPU.
+        It multiplies by one-hot labels, because indexing has no deterministic backward pass on some GPUs.
         """
         import torch
 
@@ -64,20 +64,24 @@ class CrossEntropy(Loss):
         return -((logs * onehot).sum(1) * scale).sum()
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return the Fisher scores sqrt(p) log p for each class probability p. The square root is detached."""
+        """Return sqrt(p) log p for each class probability p. Its squared gradients sum to the Fisher information.
+
+        The square root is detached from the graph.
+        """
         import torch
 
         logs = torch.log_softmax(output, dim=-1)
         return (0.5 * logs.detach()).exp() * logs  # exp(log p / 2) = sqrt(p)
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return each client's loss, and its gradient scale (softmax(z) - onehot(y)) with respect to the logits z.
+        """Return each client's weighted cross-entropy, and its gradient with respect to the logits.
 
-        Classes are moved to the front: a softmax over the first axis runs over whole vectors, several times as fast.
+        For logits z, the gradient is scale * (softmax(z) - onehot(y)). The class axis is moved to the front, because a
+        softmax over the first axis is vectorized and several times as fast.
         """
         import torch
 
-        front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (C, A, B)
+        front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (classes, clients, batch)
         logs, labels = self.log_softmax(front), y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()
         softmax = logs.exp_()  # in place, because the losses are already computed
@@ -85,7 +89,7 @@ class CrossEntropy(Loss):
         return losses, error.permute(1, 2, 0)
 
     def log_softmax(self, front: Tensor) -> Tensor:
-        """Return the log-softmax of logits (C, A, B) over their classes."""
+        """Return the log-softmax over the classes of logits with the shape (classes, clients, batch)."""
         import torch
 
         return torch.log_softmax(front, dim=0)

@@ -1,4 +1,4 @@
-"""Huber's loss."""
+"""The loss `huber`: a regression loss that is robust to outliers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Huber(ElementwiseLoss):
     """The error above which the loss is linear instead of quadratic."""
 
     def entries(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each difference."""
+        """Return the Huber loss between each output and its target."""
         from torch.nn.functional import huber_loss
 
         return huber_loss(output, y, reduction="none", delta=self.delta)

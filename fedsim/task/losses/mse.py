@@ -1,4 +1,4 @@
-"""Squared error."""
+"""The loss `mse`: mean squared error for regression."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ class Mse(ElementwiseLoss):
     stacked: ClassVar[bool] = True
 
     def entries(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the square of each difference."""
+        """Return the squared difference between each output and its target."""
         return (output - y).square()
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return the output, which is the mean of the predicted normal distribution with variance 1."""
+        """Return the output itself. Its squared gradient is the Fisher information of a unit-variance Gaussian."""
         return output
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return each client's loss, and its gradient scale 2 (z - y) / K with respect to the K outputs z."""
-        away = (logits + bias.unsqueeze(1)).sub_(y.reshape(logits.shape))
-        losses = away.square().mean(2).mul_(scale).sum(1)
-        return losses, away.mul_(2.0 / logits.shape[2]).mul_(scale.unsqueeze(2))
+        """Return each client's weighted squared error, and its gradient with respect to the outputs.
+
+        For K outputs z per example, the gradient is scale * 2 (z - y) / K.
+        """
+        residual = (logits + bias.unsqueeze(1)).sub_(y.reshape(logits.shape))
+        losses = residual.square().mean(2).mul_(scale).sum(1)
+        return losses, residual.mul_(2.0 / logits.shape[2]).mul_(scale.unsqueeze(2))

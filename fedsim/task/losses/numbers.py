@@ -26,19 +26,19 @@ class ElementwiseLoss(Loss):
         """Return the loss of each element, for outputs and targets of the same shape and dtype."""
 
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,). Outputs and targets must have the same number of elements."""
+        """Return each example's loss, averaged over its elements. Outputs and targets must have equally many."""
         return self.entries(*self.read(output, y)).reshape(len(y), -1).mean(1)
 
     def outputs(self, targets: Targets) -> int:
-        """Return the number of elements in a target."""
+        """Return the number of output units that the model needs, which is the number of elements in a target."""
         return targets.size
 
     def refusal(self, targets: Targets) -> str | None:
-        """Accept any targets: labels 0..C-1 can be treated as numbers too."""
+        """Return None, because an elementwise loss accepts any targets. Class labels are treated as numbers."""
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return outputs in the targets' shape, and targets in the outputs' type."""
+        """Reshape the outputs to the targets' shape, and convert the targets to the outputs' dtype."""
         if prod(output.shape) != prod(y.shape):
             raise ValueError(
                 f"{self.kind} needs equal shapes, but outputs have shape {tuple(output.shape)} and targets "

@@ -1,4 +1,4 @@
-"""Cross-entropy of the next token."""
+"""The loss `token_cross_entropy`: cross-entropy for next-token prediction."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class TokenCrossEntropy(MaskableLoss):
-    """Softmax cross-entropy for token sequences (n, T), averaged over all tokens whose target is not -100.
+    """Softmax cross-entropy for token sequences, averaged over all tokens whose target is not -100.
 
-    The model returns scores (B, T, V): one for each position and each token of the vocabulary.
+    The model returns logits of the shape (batch, length, vocabulary).
     """
 
     kind: Literal["token_cross_entropy"] = "token_cross_entropy"
@@ -26,7 +26,7 @@ class TokenCrossEntropy(MaskableLoss):
     usual: ClassVar[tuple[str, ...]] = ("accuracy", "perplexity")
 
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,) from scores (B, T, V) and tokens (B, T); 0 if all are masked."""
+        """Return each sequence's mean cross-entropy over its unmasked tokens, or 0 if all of them are masked."""
         losses, counts = _compute_token_losses(output, y)
         return losses.mean(1) / (counts.clamp(min=1) / losses.shape[1])  # The divisor is 1 if nothing is masked.
 
@@ -40,29 +40,29 @@ class TokenCrossEntropy(MaskableLoss):
         return torch.where(count == losses.numel(), losses.mean(1).mean(), losses.sum() / count.clamp(min=1))
 
     def outputs(self, targets: Targets) -> int:
-        """Return the size of the vocabulary."""
+        """Return the number of output units that the model needs per token, which is the vocabulary size."""
         return targets.classes
 
     def refusal(self, targets: Targets) -> str | None:
-        """Reject targets that are not token sequences."""
+        """Return an error message unless the targets are token sequences."""
         if targets.numbers or not targets.shape:
             kind = "numbers" if targets.numbers else "single labels"
             return f"token_cross_entropy is for token sequences, but the targets are {kind}"
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the scores (n, V) and the tokens (n,) of the targets that are not masked."""
+        """Flatten a batch of sequences to the logits (tokens, vocabulary) and targets of its unmasked tokens."""
         return select_unmasked(output, y)
 
 
 def _compute_token_losses(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Return each token's loss (B, T), which is 0 if it is masked, and each example's number of other tokens (B,)."""
+    """Return the cross-entropy of each token (0 if it is masked), and each sequence's number of unmasked tokens."""
     from torch.nn.functional import cross_entropy
 
     y = cut_padding(output, y)
     if output.shape[:-1] != y.shape:
         raise ValueError(
-            f"token_cross_entropy needs scores (B, T, vocabulary) for tokens (B, T); got outputs "
+            f"token_cross_entropy needs outputs (batch, length, vocabulary) for targets (batch, length); got outputs "
             f"{tuple(output.shape)} and targets {tuple(y.shape)}"
         )
     # Flatten, because the form for (B, V, T) has no deterministic kernel on a GPU.

@@ -10,12 +10,13 @@ from typing import Any
 from fedsim.core.config.catalogue import discover
 
 brought: dict[str, Any] = {}
-"""The metrics of all tasks created in this process, by name. The latest one with a name wins."""
+"""The metrics of all tasks that were created in this process, by name. A later metric replaces an earlier one of the
+same name."""
 
 
 @cache
 def catalogue() -> Mapping[str, type[Any]]:
-    """Return every metric by its name in `task: {metrics: [...]}`.
+    """Return the config class of each built-in metric, by the name that selects it in `task.metrics`.
 
     >>> sorted(catalogue())
     ['accuracy', 'auroc', 'f1', 'f1_binary', 'f1_macro', 'mae', 'mse', 'perplexity', 'r2', 'top_k']
@@ -23,18 +24,18 @@ def catalogue() -> Mapping[str, type[Any]]:
     return discover(__name__, __path__, "kind")
 
 
-def expand_metric_name(word: str) -> dict[str, Any]:
-    """Expand a metric's name to its mapping of options.
+def expand_metric_name(short_name: str) -> dict[str, Any]:
+    """Convert a metric's short name, such as `top_5`, to the equivalent mapping of options.
 
     >>> expand_metric_name("accuracy"), expand_metric_name("top_5")
     ({'kind': 'accuracy'}, {'kind': 'top_k', 'k': 5})
     """
-    found = re.fullmatch(r"top_([1-9][0-9]{0,5})", word, re.ASCII)
-    return {"kind": "top_k", "k": int(found[1])} if found else {"kind": word}
+    match = re.fullmatch(r"top_([1-9][0-9]{0,5})", short_name, re.ASCII)
+    return {"kind": "top_k", "k": int(match[1])} if match else {"kind": short_name}
 
 
 def find_configured_metric(name: str) -> Any:
-    """Return the latest configured metric of this name, or else the built-in one, or None."""
+    """Return the metric with this name from a scenario loaded in this process, or else the built-in one, or None."""
     return brought.get(name) or find_builtin_metric(name)
 
 

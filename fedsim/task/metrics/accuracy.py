@@ -1,4 +1,4 @@
-"""Accuracy."""
+"""The metric `accuracy`: the fraction of correct predictions."""
 
 from __future__ import annotations
 

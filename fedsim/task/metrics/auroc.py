@@ -33,24 +33,24 @@ class Auroc(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when the extra is not installed."""
+        """Yield a (scenario key, error message) pair if the package torchmetrics is not installed."""
         if find_spec("torchmetrics") is None:
-            yield "", "auroc needs the package torchmetrics: pip install torchmetrics"
+            yield "", "auroc needs the package torchmetrics; run pip install torchmetrics"
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the outputs and targets themselves, because the area needs all of them."""
+        """Return a batch's outputs and targets as arrays, because the ROC curve needs those of all examples."""
         classes = are_class_scores(output, y)
         return to_float_arrays(
             output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1)
         )
 
     def add(self, one: Measured, other: Measured) -> Measured:
-        """Concatenate the two batches."""
+        """Concatenate the outputs and the targets of two batches."""
         return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
 
-    def value(self, whole: Measured) -> float:
-        """Return the mean area over the classes with both positive and negative examples, or NaN if there is none."""
-        output, y = whole
+    def value(self, totals: Measured) -> float:
+        """Return the mean AUROC over the classes with both positive and negative examples, or NaN if there are none."""
+        output, y = totals
         if output.ndim > y.ndim:
             # Apply softmax, because the logits of different examples are not comparable.
             powers = np.exp(output - output.max(axis=1, keepdims=True))
@@ -60,7 +60,10 @@ class Auroc(TaskMetric):
 
 
 def _compute_binary_auroc(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:
-    """Return the area for binary targets (n,). Ranks replace the scores, which torchmetrics would pass to a sigmoid."""
+    """Return the area under the ROC curve for binary targets.
+
+    Ranks replace the scores, because torchmetrics would pass the scores through a sigmoid.
+    """
     import torch
     from torchmetrics.functional.classification import binary_auroc
 

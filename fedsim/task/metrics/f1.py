@@ -1,4 +1,4 @@
-"""The F1 score, in the form that fits the model's output."""
+"""The metric `f1`: macro F1 for class scores, and the F1 of the positive class for a binary output."""
 
 from __future__ import annotations
 
@@ -33,28 +33,28 @@ class F1(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return each label's true positives, predicted positives and actual positives, and 1 for class scores."""
+        """Count each label's true, predicted and actual positives in a batch. A last flag is 1 for class scores."""
         import torch
 
-        found = predict_labels(output, y)
+        predicted = predict_labels(output, y)
         if are_class_scores(output, y):
             classes = output.shape[1]
-            right = torch.bincount(y[found == y], minlength=classes)
+            correct = torch.bincount(y[predicted == y], minlength=classes)
             return to_float_arrays(
-                right, torch.bincount(found, minlength=classes), torch.bincount(y, minlength=classes), 1
+                correct, torch.bincount(predicted, minlength=classes), torch.bincount(y, minlength=classes), 1
             )
-        yes, true = found.reshape(len(y), -1) > 0, y.reshape(len(y), -1) > 0
-        return to_float_arrays((yes & true).sum(0), yes.sum(0), true.sum(0), 0)
+        is_predicted, is_actual = predicted.reshape(len(y), -1) > 0, y.reshape(len(y), -1) > 0
+        return to_float_arrays((is_predicted & is_actual).sum(0), is_predicted.sum(0), is_actual.sum(0), 0)
 
-    def value(self, whole: Measured) -> float:
-        """Return the mean over the labels."""
-        right, named, there, classes = whole
-        each = 2 * right / np.maximum(named + there, 1)
-        return float(each[(named + there > 0) | (classes == 0)].mean())
+    def value(self, totals: Measured) -> float:
+        """Return the mean F1 score over the labels, given the counts of all batches."""
+        correct, predicted, actual, classes = totals
+        scores = 2 * correct / np.maximum(predicted + actual, 1)
+        return float(scores[(predicted + actual > 0) | (classes == 0)].mean())
 
 
 def count_by_class(output: Tensor, y: Tensor) -> Measured:
-    """Return the counts of `F1.measure`, but treat a single binary output as two classes."""
+    """Count each class's true, predicted and actual positives for F1. A single binary output counts as two classes."""
     import torch
 
     if not are_class_scores(output, y) and y.numel() == len(y):

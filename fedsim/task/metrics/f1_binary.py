@@ -1,4 +1,4 @@
-"""Positive-class F1, with the same meaning under every loss."""
+"""The metric `f1_binary`: the F1 score of the positive class, whichever loss is used."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ class F1Binary(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the counts of class 1. Raise ScenarioError unless the task has exactly two classes."""
+        """Count the true, predicted and actual positives of class 1. The task must have exactly two classes."""
         *counts, by_class = count_by_class(output, y)
         if not by_class or len(counts[0]) != 2:
             got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"
             raise ScenarioError(f"task.metrics: f1_binary needs two classes, but the model has {got}; use f1_macro")
         return tuple(count[1:] for count in counts)
 
-    def value(self, whole: Measured) -> float:
-        """Return 2 TP / (2 TP + FP + FN)."""
-        correct, predicted, actual = (float(count[0]) for count in whole)
+    def value(self, totals: Measured) -> float:
+        """Return the F1 score of the positive class, 2 TP / (2 TP + FP + FN), given the counts of all batches."""
+        correct, predicted, actual = (float(count[0]) for count in totals)
         return 2 * correct / max(predicted + actual, 1.0)

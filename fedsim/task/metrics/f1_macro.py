@@ -1,4 +1,4 @@
-"""Macro F1, with the same meaning under every loss."""
+"""The metric `f1_macro`: the mean F1 score over all classes, whichever loss is used."""
 
 from __future__ import annotations
 
@@ -31,6 +31,6 @@ class F1Macro(TaskMetric):
         """Return each class's true positives, predicted positives and actual positives."""
         return count_by_class(output, y)
 
-    def value(self, whole: Measured) -> float:
-        """Return the mean over the classes."""
-        return F1().value(whole)
+    def value(self, totals: Measured) -> float:
+        """Return the mean F1 score over the classes, given the counts of all batches."""
+        return F1().value(totals)

@@ -1,4 +1,4 @@
-"""Mean absolute error."""
+"""The metric `mae`: mean absolute error for regression."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mean squared error."""
+"""The metric `mse`: mean squared error for regression."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Perplexity."""
+"""The metric `perplexity`, for language models."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ class Perplexity(TaskMetric):
 
         return to_float_arrays(cross_entropy(output, y, reduction="none").double().sum(), len(y))
 
-    def value(self, whole: Measured) -> float:
-        """Return exp(mean), or infinity on overflow."""
-        total, count = whole
+    def value(self, totals: Measured) -> float:
+        """Return the perplexity, exp(mean cross-entropy per token), or infinity if it overflows."""
+        total, count = totals
         with np.errstate(over="ignore"):
             return float(np.exp(total / count))

@@ -1,4 +1,4 @@
-"""The coefficient of determination."""
+"""The metric `r2`: the coefficient of determination, for regression."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ class R2(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("numbers",)
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the count and, per target element, the mean, the squared deviations and the squared errors."""
-        wanted, given = y.double().reshape(len(y), -1), output.double().reshape(len(y), -1)
-        mean = wanted.mean(0)
-        return to_float_arrays(len(y), mean, (wanted - mean).square().sum(0), (wanted - given).square().sum(0))
+        """Return a batch's size, target mean, sum of squared deviations from that mean, and sum of squared errors."""
+        targets, predictions = y.double().reshape(len(y), -1), output.double().reshape(len(y), -1)
+        mean = targets.mean(0)
+        return to_float_arrays(len(y), mean, (targets - mean).square().sum(0), (targets - predictions).square().sum(0))
 
     def add(self, one: Measured, other: Measured) -> Measured:
         """Combine the statistics of two batches."""
         (n, mean, spread, error), (m, mean2, spread2, error2) = one, other
-        away = mean2 - mean
+        difference = mean2 - mean
         return (
             np.asarray(n + m),
-            mean + away * (m / (n + m)),
-            spread + spread2 + away**2 * (n * m / (n + m)),
+            mean + difference * (m / (n + m)),
+            spread + spread2 + difference**2 * (n * m / (n + m)),
             error + error2,
         )
 
-    def value(self, whole: Measured) -> float:
+    def value(self, totals: Measured) -> float:
         """Return R^2, averaged over the elements of the target."""
-        _, _, spread, error = whole
+        _, _, spread, error = totals
         varies = spread > 0
-        each = np.where(varies, 1 - error / np.where(varies, spread, 1), np.where(error > 0, 0.0, 1.0))
-        return float(each.mean())
+        scores = np.where(varies, 1 - error / np.where(varies, spread, 1), np.where(error > 0, 0.0, 1.0))
+        return float(scores.mean())

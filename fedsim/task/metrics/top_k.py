@@ -1,4 +1,4 @@
-"""Top-k accuracy."""
+"""The metric `top_k`: top-k accuracy for classification."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ class TopK(MeanMetric):
 
     @property
     def name(self) -> str:
-        """Return top_<k>."""
+        """The metric's name with the value of k, such as `top_5`."""
         return f"top_{self.k}"
 
     @property
     def told(self) -> str:
-        """The one-line description, with the value of k."""
+        """A one-line description of top-k accuracy that includes the value of k."""
         return self.meaning.replace("the k classes", f"the {self.k} classes")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the number of hits and the number of labels."""
+        """Return the number of examples whose label is among the k highest scores, and the number of examples."""
         import torch
 
-        own = output.gather(1, y[:, None])
+        label_score = output.gather(1, y[:, None])
         later = torch.arange(output.shape[1], device=y.device) > y[:, None]
-        # counts worse classes, so that a NaN score is never a hit
-        worse = ((output < own) | ((output == own) & later)).sum(1)
+        # Count the classes with lower scores, so that a NaN score is never a hit.
+        worse = ((output < label_score) | ((output == label_score) & later)).sum(1)
         return to_float_arrays((output.shape[1] - worse <= self.k).sum(), len(y))

@@ -12,8 +12,14 @@ __all__ = ["LoraMethod", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, type[LoraMethod]]:
-    """Return the class of each method, by its name in `model.lora.method`.
+    """Return the class of each federated LoRA method.
 
+    Returns
+    -------
+    A dict whose keys are the values that `model.lora.method` accepts.
+
+    Examples
+    --------
     >>> sorted(catalogue())
     ['fedex', 'fedit', 'fedsa', 'ffa', 'rolora']
     """

@@ -10,17 +10,30 @@ Factor = Literal["A", "B"]
 
 @dataclass(frozen=True)
 class LoraMethod:
-    """A federated variant of LoRA. The scenario's strategy aggregates whatever the method lets the clients send."""
+    """The base class of federated LoRA variants, which decide which of the factors A and B are trained and sent.
+
+    The scenario's strategy aggregates the factors that the clients send.
+
+    Attributes
+    ----------
+    name : the value of `model.lora.method` that selects the variant.
+
+    Examples
+    --------
+    >>> from fedsim.models.lora.methods.rolora import RoLora
+    >>> RoLora().paused(round=1)
+    'A'
+    """
 
     name: str = ""
 
     frozen: ClassVar[Factor | None] = None
-    """The factor that keeps its initial value."""
+    """The LoRA factor (A or B) that is never trained and keeps its initial value, or None."""
     private: ClassVar[Factor | None] = None
-    """The factor that each client keeps for itself."""
+    """The LoRA factor (A or B) that each client keeps and does not send to the server, or None."""
     moves_base: ClassVar[bool] = False
-    """Whether the server adds the aggregation error to the frozen base weights W0."""
+    """Whether the server adds the error of averaging the factors separately to the frozen pretrained weights."""
 
     def paused(self, round: int) -> Factor | None:
-        """Return the factor that does not train in a round (from 1), although it trains in others."""
+        """Return the LoRA factor (A or B) that is not trained in this round but is in others, or None."""
         return None

@@ -1,6 +1,7 @@
 """FedEx-LoRA (Singhal et al., ACL 2025), which aggregates adapters exactly.
 
-The factors are aggregated as in FedIT, and the aggregation error is added to the base:
+A layer has the weight W0 + s B A, with the pretrained weight W0 and the scale s. The clients' factors B_i and A_i are
+averaged with the weights a_i to B* and A*, as in FedIT. The aggregation error is then added to W0:
 
     W0 <- W0 + s (sum_i a_i B_i A_i - B* A*)
 
@@ -28,25 +29,28 @@ from fedsim.models.lora.methods.base import LoraMethod
 
 @dataclass(frozen=True)
 class FedEx(LoraMethod):
-    """Aggregate both factors, and add the aggregation error to the base."""
+    """FedEx-LoRA: aggregate both LoRA factors, and add the aggregation error to the pretrained weights."""
 
     name: str = "fedex"
     moves_base: ClassVar[bool] = True
 
 
 def factorize_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vector, Vector]:
-    """Return L (k, m, r) and R (k, r, n) such that sum_j L_j R_j = sum_j c_j dB_j dA_j - dB* dA*.
+    """Return the LoRA aggregation error of one layer as a sum of low-rank products, without forming the matrix.
+
+    The result is L (k, m, r) and R (k, r, n) with sum_j L_j R_j = sum_j c_j dB_j dA_j - dB* dA*, for k updates of rank
+    r to a weight of shape (m, n). dB* and dA* are the aggregated changes of the factors.
 
     Parameters
     ----------
-    coefficients : (k,) the c_j.
+    coefficients : (k,) the aggregation weight c_j of each update.
     d_b, d_a : (k, m, r) and (k, r, n), the changes of the factors of one layer.
     """
     return coefficients[:, None, None] * d_b, d_a - np.einsum("j,jrn->rn", coefficients, d_a)
 
 
 def bound_error_rank(coefficients: Vector, rank: int) -> int:
-    """Return the rank at which the aggregation error is sent to the clients.
+    """Return an upper bound on the rank of FedEx-LoRA's aggregation error, which sets the size of its download.
 
     If the coefficients sum to 1, one client's term follows from the others, and the rank is lower.
 

@@ -1,6 +1,7 @@
 """FedIT (Zhang et al., "Towards Building the Federated GPT: Federated Instruction Tuning", ICASSP 2024).
 
-Clients train both factors, and the server aggregates each factor separately. With weights a_i that sum to 1:
+Each client i trains both LoRA factors, B_i and A_i, and the server aggregates each factor separately. With client
+weights a_i that sum to 1:
 
     B* = sum_i a_i B_i        A* = sum_i a_i A_i
 
@@ -18,6 +19,6 @@ from fedsim.models.lora.methods.base import LoraMethod
 
 @dataclass(frozen=True)
 class FedIt(LoraMethod):
-    """Train and aggregate both factors."""
+    """FedIT: clients train both LoRA factors, and the server aggregates each factor separately."""
 
     name: str = "fedit"

@@ -1,6 +1,7 @@
 """FedSA-LoRA (Guo et al., "Selective Aggregation for Low-Rank Adaptation in Federated Learning", ICLR 2025).
 
-Clients train both factors, but send only A. Each client keeps its B_i between rounds, and computes with
+Clients train both LoRA factors, but send only A. Client i keeps its factor B_i between rounds. With the pretrained
+weight W0, the scale s and the aggregated factor A*, its layer has the weight
 
     W0 + s B_i A*
 
@@ -17,7 +18,7 @@ from fedsim.models.lora.methods.base import Factor, LoraMethod
 
 @dataclass(frozen=True)
 class FedSa(LoraMethod):
-    """Aggregate A, and keep B on the clients."""
+    """FedSA-LoRA: the server aggregates the LoRA factor A, and each client keeps its own factor B."""
 
     name: str = "fedsa"
     private: ClassVar[Factor] = "B"

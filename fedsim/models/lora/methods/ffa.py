@@ -1,6 +1,7 @@
 """FFA-LoRA (Sun et al., "Improving LoRA in Privacy-preserving Federated Learning", ICLR 2024).
 
-A keeps its random initial value, and clients train only B. The product is then linear in what trains:
+The LoRA factor A keeps its random initial value, and clients train only the factor B. With client weights a_i, the
+average of the factors B_i then gives the average of the products:
 
     (sum_i a_i B_i) A = sum_i a_i B_i A
 
@@ -18,7 +19,7 @@ from fedsim.models.lora.methods.base import Factor, LoraMethod
 
 @dataclass(frozen=True)
 class Ffa(LoraMethod):
-    """Freeze A, and train and aggregate B."""
+    """FFA-LoRA: freeze the LoRA factor A, and train and aggregate only the factor B."""
 
     name: str = "ffa"
     frozen: ClassVar[Factor] = "A"
