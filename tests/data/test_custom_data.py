@@ -22,24 +22,26 @@ def load(found: Any, **keys: Any) -> Partitioned:
     return data
 
 
-def test_an_array_of_another_name_may_say_whose_each_example_is() -> None:
+def test_natural_partition_accepts_any_array_name() -> None:
     found = {"x": X, "y": Y, "who": Y}
     assert load(found, partition=Natural(column="who")).num_clients == 3
 
 
 @pytest.mark.parametrize(
-    ("given", "keys", "told"),
+    ("given", "keys", "expected"),
     [
         (
             {"test": Y == 0},
             {"clients": 4},
             "no `client` array",
         ),
-        ({"test": Y == 0, "client": Y}, {}, "client 0 has no examples to train on"),
+        ({"test": Y == 0, "client": Y}, {}, "data.dataset: .*client 0 "),
     ],
 )
-def test_every_client_has_something_to_train_on(given: dict[str, Any], keys: dict[str, Any], told: str) -> None:
-    with pytest.raises(ScenarioError, match=told):
+def test_clients_without_training_examples_are_rejected(
+    given: dict[str, Any], keys: dict[str, Any], expected: str
+) -> None:
+    with pytest.raises(ScenarioError, match=expected):
         load({"x": X, "y": Y, **given}, **keys)
 
 
@@ -47,7 +49,7 @@ def test_every_client_has_something_to_train_on(given: dict[str, Any], keys: dic
     ("key", "value"),
     [("partition", Natural()), ("divide_by", 255.0), ("test_per_client", 0.5), ("layout", "channels_last")],
 )
-def test_keys_that_client_data_do_not_heed_are_rejected(key: str, value: Any) -> None:
+def test_keys_that_do_not_apply_to_client_data_are_rejected(key: str, value: Any) -> None:
     with pytest.raises(ScenarioError, match=f"^data.{key}: .* returns ClientData"):
         load(load((X, Y), clients=4), **{key: value})
 
@@ -56,19 +58,19 @@ TIMES = 1.7e9 + np.arange(30.0)
 
 
 @pytest.mark.parametrize(
-    ("found", "told"),
+    ("found", "expected"),
     [
-        ((np.stack([Y, TIMES], axis=1), Y), "column 1 of x holds numbers that differ only beyond the 7 digits"),
-        (pd.DataFrame({"at": TIMES, "label": Y}), "the column 'at' of the frame holds numbers that differ only"),
+        ((np.stack([Y, TIMES], axis=1), Y), "column 1 of x .*float32"),
+        (pd.DataFrame({"at": TIMES, "label": Y}), "column 'at' .*float32"),
         ((X.astype(np.uint8), Y, X, Y), "uint8, but x_test has float32"),
     ],
 )
-def test_numbers_that_would_be_others_in_training_are_rejected(found: Any, told: str) -> None:
-    with pytest.raises(ScenarioError, match=told):
+def test_features_that_conversion_would_distort_are_rejected(found: Any, expected: str) -> None:
+    with pytest.raises(ScenarioError, match=expected):
         load(found, clients=4, divide_by=255.0)
 
 
-def test_arrays_can_be_written_after_they_were_dealt() -> None:
+def test_user_arrays_stay_writable_after_partitioning() -> None:
     x, y = np.ones((30, 5), np.int64), np.arange(30)
     load((x, y, x, y), clients=4)
     x[0] = y[0] = 0

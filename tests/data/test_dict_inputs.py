@@ -101,7 +101,7 @@ def test_token_targets_of_different_lengths_are_masked(tmp_path):
     assert run.final["test_loss"] == pytest.approx(float(expected), rel=1e-6)
 
 
-def test_padding_stays_if_a_target_in_it_counts():
+def test_padding_is_kept_if_it_has_unmasked_targets():
     inputs = tokenize(ROWS)
     assert not pack_parts([(inputs, inputs["input_ids"])])[1].padded
     assert pack_parts([(inputs, np.where(inputs["attention_mask"], inputs["input_ids"], -100))])[1].padded

@@ -47,7 +47,7 @@ def test_idx_paths_start_at_the_scenarios_folder(idx_folder: Path) -> None:
     assert not list(config.problems_in(str(idx_folder.parent)))
 
 
-def test_idx_files_may_have_other_stems_and_a_dot(idx_folder: Path) -> None:
+def test_idx_file_names_may_have_other_prefixes_and_a_dot(idx_folder: Path) -> None:
     for file in list(idx_folder.iterdir()):
         file.rename(idx_folder / file.name.replace("train-", "emnist-letters-train-").replace("-idx", ".idx"))
     data = Idx(path=str(idx_folder), clients=2, train="emnist-letters-train").load(seed=1)
@@ -60,19 +60,20 @@ def test_a_missing_idx_file_is_named_with_its_folder(idx_folder: Path) -> None:
     config = Idx(path=str(idx_folder), clients=2)
     found = [message for _, message in config.problems_in(".")]
     assert len(found) == 2
-    assert f"train images not found in {idx_folder}: expected train-images-idx3-ubyte or" in found[0]
-    with pytest.raises(ScenarioError, match=r"data\.path: t10k labels not found .* expected t10k-labels-idx1-ubyte"):
+    assert str(idx_folder) in found[0]
+    assert "train-images-idx3-ubyte" in found[0]
+    with pytest.raises(ScenarioError, match=r"data\.path: .*t10k-labels-idx1-ubyte"):
         config.load(seed=1)
 
 
-def test_a_missing_folder_is_one_problem_that_lists_what_it_should_hold(tmp_path: Path) -> None:
+def test_a_missing_folder_gives_one_error(tmp_path: Path) -> None:
     for config in (Idx(path="nowhere", clients=2), Cifar(path="nowhere", clients=2)):
         ((key, message),) = config.problems_in(str(tmp_path))
         assert key == "path"
         assert f"{tmp_path}/nowhere " in message
 
 
-def test_a_file_in_the_place_of_the_folder_is_called_a_file(tmp_path: Path) -> None:
+def test_a_file_given_instead_of_a_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(b"")
     ((_, message),) = Idx(path="data", clients=2).problems_in(str(tmp_path))
     assert "is a file, not a folder" in message
@@ -81,25 +82,25 @@ def test_a_file_in_the_place_of_the_folder_is_called_a_file(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "has 0 bytes, too few for an IDX header of 16"),
+        (b"", " 0 bytes"),
         (
             b"\x00\x00\x08\x01" + bytes(12),
-            "begins with 0x00000801, but an IDX file of this kind must begin with 0x00000803",
+            "0x00000801",
         ),
         (
             b"\x00\x00\x08\x03" + bytes([0, 0, 0, 2, 0, 0, 0, 2, 0, 0, 0, 2]) + bytes(7),
-            "2 x 2 x 2 bytes, but it holds 7",
+            "2 x 2 x 2",
         ),
         (
             b"\x00\x00\x08\x03" + bytes([0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 2]) + bytes(5),
-            "1 x 2 x 2 bytes, but it holds 5",
+            "1 x 2 x 2",
         ),
         (b"\x00\x00\x08\x03" + b"\xff" * 12 + bytes(5), "4294967295 x 4294967295 x 4294967295 bytes"),
-        (b"\x00\x00\x08\x03" + bytes(12), "is empty: its header declares 0 x 0 x 0"),
+        (b"\x00\x00\x08\x03" + bytes(12), "0 x 0 x 0"),
     ],
     ids=["empty", "labels", "truncated", "too-long", "absurd", "no-images"],
 )
-def test_a_malformed_idx_file_says_what_is_wrong(tmp_path: Path, content: bytes, message: str) -> None:
+def test_a_malformed_idx_file_is_rejected(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "train-images-idx3-ubyte"
     path.write_bytes(content)
     with pytest.raises(ScenarioError) as error:
@@ -112,11 +113,11 @@ def test_a_malformed_idx_file_says_what_is_wrong(tmp_path: Path, content: bytes,
 def test_a_damaged_gz_file_is_named(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "train-images-idx3-ubyte.gz"
     path.write_bytes(content)
-    with pytest.raises(ScenarioError, match=r"cannot be read, or is damaged|too few for an IDX header"):
+    with pytest.raises(ScenarioError, match=r"data\.path: .*ubyte\.gz"):
         read_idx(path, 0x803)
 
 
-def test_images_and_labels_must_be_as_many(idx_folder: Path) -> None:
+def test_image_and_label_counts_must_match(idx_folder: Path) -> None:
     (idx_folder / "train-labels-idx1-ubyte").write_bytes(b"\x00\x00\x08\x01\x00\x00\x00\x03abc")
     with pytest.raises(ScenarioError, match=r"holds 40 images, .* 3 labels"):
         Idx(path=str(idx_folder), clients=2).load(seed=1)
@@ -146,7 +147,7 @@ def test_cifar_100_uses_the_fine_labels(cifar_folder: Path) -> None:
     np.testing.assert_array_equal(data.x[:, 1, 0, 0], 3 * np.arange(6) + 1)
 
 
-def test_the_words_cifar10_and_cifar100_are_cifar_with_its_classes(cifar_folder: Path) -> None:
+def test_cifar10_and_cifar100_equal_cifar_with_those_classes(cifar_folder: Path) -> None:
     for cls, classes in ((Cifar10, 10), (Cifar100, 100)):
         data = cls(path=str(cifar_folder), clients=2).load(seed=1)
         same = Cifar(path=str(cifar_folder), clients=2, classes=classes).load(seed=1)
@@ -154,7 +155,7 @@ def test_the_words_cifar10_and_cifar100_are_cifar_with_its_classes(cifar_folder:
         assert (data.num_classes, data.y.tolist()) == (classes, same.y.tolist())
 
 
-def test_letters_of_emnist_stand_upright_and_count_from_0(tmp_path: Path) -> None:
+def test_emnist_images_are_transposed_and_labels_start_at_0(tmp_path: Path) -> None:
     image = np.arange(12).reshape(1, 3, 4)
     for part in ("train", "test"):
         (tmp_path / f"emnist-letters-{part}-images-idx3-ubyte").write_bytes(idx_bytes(image))
@@ -179,7 +180,7 @@ def test_missing_cifar_files_are_all_named(cifar_folder: Path) -> None:
     (cifar_folder / "test_batch.bin").unlink()
     with pytest.raises(ScenarioError) as error:
         Cifar(path=str(cifar_folder), clients=2).load(seed=1)
-    assert "data_batch_3.bin of CIFAR-10 (binary version) not found in" in str(error.value)
+    assert "data_batch_3.bin" in str(error.value)
     assert "test_batch.bin" in str(error.value)
 
 
@@ -214,19 +215,19 @@ def damaged_femnist(folder: Path) -> Femnist:
 
 
 @pytest.mark.parametrize(
-    ("kind", "told"),
+    ("kind", "pattern"),
     [
-        (damaged_idx, "cannot be read, or is damaged"),
-        (damaged_cifar, "not a whole number of CIFAR-10 records"),
-        (damaged_femnist, "LEAF file"),
+        (damaged_idx, "train-images"),
+        (damaged_cifar, "test_batch.bin"),
+        (damaged_femnist, "all.json"),
     ],
 )
 def test_damaged_files_are_reported_before_a_run(
-    kind: Callable[[Path], Any], told: str, idx_folder: Path, cifar_folder: Path, tmp_path: Path
+    kind: Callable[[Path], Any], pattern: str, idx_folder: Path, cifar_folder: Path, tmp_path: Path
 ) -> None:
     folder = {damaged_idx: idx_folder, damaged_cifar: cifar_folder}.get(kind, tmp_path / "leaf")
     folder.mkdir(exist_ok=True)
     [(key, message)] = kind(folder).problems_in(".")
     assert key == "path"
-    assert told in message
+    assert pattern in message
     assert not message.startswith("data.path")

@@ -14,13 +14,13 @@ from fedsim.plugins.errors import InvalidPluginError
 
 
 def table_of(*names: str) -> pd.DataFrame:
-    """Return a table whose columns are what they are called, in an order of its own."""
+    """Return a DataFrame with the given columns in the given order. Each name always has the same values."""
     count = np.arange(30)
     return pd.DataFrame({"a": 1.0 * count, "b": -1.0 * count, "y": count % 2})[list(names)]
 
 
 @pytest.mark.parametrize("form", ["train and test", "clients"])
-def test_features_are_the_same_columns_in_every_part(form: str) -> None:
+def test_feature_columns_are_aligned_across_splits_and_clients(form: str) -> None:
     one, other = table_of("a", "b", "y"), table_of("b", "y", "a")
     if form == "clients":
         found = convert_dataset([one, other], ColumnNames()).arrays["x"]
@@ -32,21 +32,21 @@ def test_features_are_the_same_columns_in_every_part(form: str) -> None:
         convert_dataset({"train": one, "test": table_of("a", "y")}, ColumnNames())
 
 
-def test_numbers_in_a_column_of_anything_are_numbers() -> None:
+def test_object_columns_of_numbers_are_numeric() -> None:
     table = table_of("a", "b", "y").astype({"a": object, "y": object})
     found = convert_dataset(table, ColumnNames()).arrays
     assert found["x"].shape == (30, 2)
     assert found["y"].dtype.kind == "i"
 
 
-def test_a_test_part_need_not_say_whose_it_is() -> None:
+def test_the_test_set_needs_no_client_column() -> None:
     train = table_of("a", "y").assign(town=np.repeat([1, 2, 3], 10))
     for test in (train, table_of("a", "y")):
         found = convert_dataset({"train": train, "test": test}, ColumnNames(client="town"))
         assert found.arrays["x_test"].shape == (30, 1)
 
 
-def test_targets_may_stand_beside_a_frame() -> None:
+def test_targets_may_be_given_separately_from_a_dataframe() -> None:
     x, y = table_of("a", "b").sample(frac=1.0, random_state=0), pd.Series(["no", "yes"] * 15)
     assert holds_examples((x, y))
     assert len({hash_examples((x, y)), hash_examples((x, y[::-1])), ""}) == 3

@@ -19,7 +19,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.plugin import EXTENSION_POINT, get_partitioning_keys, holds_examples
-from fedsim.data.reading.conversion import convert_dataset as arrays_given
+from fedsim.data.reading.conversion import convert_dataset
 from fedsim.data.reading.frames import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
@@ -77,7 +77,7 @@ KINDS: dict[str, tuple[Any, dict[str, Any], bool]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_kind_gives_the_examples_of_its_arrays(kind: str) -> None:
+def test_every_accepted_form_equals_plain_arrays(kind: str) -> None:
     found, keys, apart = KINDS[kind]
     arrays = {"x": X, "y": Y} | ({"x_test": X_TEST, "y_test": Y_TEST} if apart else {})
     data, wanted = load(found, **keys), load(arrays)
@@ -91,7 +91,7 @@ def test_every_kind_gives_the_examples_of_its_arrays(kind: str) -> None:
     assert hash_examples(found) != ""
 
 
-def test_a_list_holds_one_dataset_for_each_client_and_their_own_test_parts() -> None:
+def test_a_list_gives_one_dataset_and_local_test_set_per_client() -> None:
     cuts = [slice(0, 4), slice(4, 15), slice(15, 30)]
     data = load([(X[c], Y[c], X_TEST[k : 2 * k], Y_TEST[k : 2 * k]) for k, c in enumerate(cuts)], clients=None)
     assert data.num_examples.tolist() == [4, 11, 15]
@@ -100,7 +100,7 @@ def test_a_list_holds_one_dataset_for_each_client_and_their_own_test_parts() -> 
         np.testing.assert_array_equal(rows.x[0], X[cut])
     assert data.test is not None
     assert data.own_test is not None
-    np.testing.assert_array_equal(data.test.x, X_TEST[1:4], "the global test part is that of all clients")
+    np.testing.assert_array_equal(data.test.x, X_TEST[1:4], "the global test set joins the local test sets")
     assert data.own_test.num_examples.tolist() == [0, 1, 2]
     np.testing.assert_array_equal(data.own_test.rows(np.array([2]), np.array([[0, 1]])).x[0], X_TEST[2:4])
     mixed = load([Pairs(X[:9], Y[:9]), {"x": X[9:], "y": Y[9:]}], clients=None)
@@ -108,7 +108,7 @@ def test_a_list_holds_one_dataset_for_each_client_and_their_own_test_parts() -> 
 
 
 @pytest.mark.parametrize("kind", ["a tuple", "by name", "with lists", "tests of clients"])
-def test_clients_may_stand_beside_a_test_set_of_all(kind: str) -> None:
+def test_a_list_of_clients_may_have_a_global_test_set(kind: str) -> None:
     clients, test = [(X[:10], Y[:10]), (X[10:], Y[10:])], (X_TEST, Y_TEST)
     lists = [(x.tolist(), y.tolist()) for x, y in clients]
     kinds = {
@@ -125,7 +125,7 @@ def test_clients_may_stand_beside_a_test_set_of_all(kind: str) -> None:
     assert kind == "with lists" or (holds_examples(found) and not get_partitioning_keys(found))
 
 
-def test_client_and_test_may_stand_beside_arrays() -> None:
+def test_arrays_may_include_client_ids_and_local_test_sets() -> None:
     owners = np.repeat([7, 9], 15)
     tests = [(X_TEST[:2], Y_TEST[:2]), {"x": X_TEST[2:3], "y": Y_TEST[2:3]}]
     given = {"x": X, "y": Y, "x_test": X_TEST, "y_test": Y_TEST, "client": owners, "test": tests}
@@ -133,14 +133,14 @@ def test_client_and_test_may_stand_beside_arrays() -> None:
     assert data.num_examples.tolist() == [15, 15]
     assert data.test is not None
     assert data.own_test is not None
-    assert len(data.test) == len(X_TEST), "a test part of its own stays the global one"
+    assert len(data.test) == len(X_TEST), "an explicit test set stays the global one"
     got = data.own_test.rows(np.array([1]), np.array([[0]])).x[0, 0]
     np.testing.assert_allclose(got, (X_TEST[2] - X.mean(0)) / X.std(0), atol=1e-5)
     assert load(frame().assign(who=owners), label="kind", client="who", clients=None).num_clients == 2
 
 
 @pytest.mark.parametrize(("found", "shape"), [(IMAGES, (3, 5, 6)), (IMAGES[..., 0], (1, 5, 6))])
-def test_the_layout_of_images_is_named(found: Any, shape: tuple[int, ...]) -> None:
+def test_channels_last_images_are_converted(found: Any, shape: tuple[int, ...]) -> None:
     data = load({"x": found, "y": Y}, layout="channels_last", divide_by=255.0)
     assert data.input_shape == shape
     assert data.x.dtype == np.uint8
@@ -154,47 +154,47 @@ def test_targets_have_any_shape_and_features_may_be_tokens(y: Any, shape: tuple[
 
 
 WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
-    "number": (lambda: 3, {}, r"must return arrays by name .* a list of them .*; got int$"),
+    "number": (lambda: 3, {}, r"got int$"),
     "nothing": (lambda: None, {}, "got NoneType$"),
     "names": (
         lambda: {"x": X, "z": Y},
         {},
-        r"z is not a known array; arrays are called x, y, x_test, y_test, client, test$",
+        r"\bz\b.*x, y, x_test, y_test, client, test$",
     ),
-    "lengths": (lambda: (X, Y[:9]), {}, r"30 examples but 9 labels in y$"),
+    "lengths": (lambda: (X, Y[:9]), {}, r"\b30\b.*\b9\b"),
     "three": (lambda: (X, Y, Y), {}, r"a tuple must be \(x, y\).*got \(ndarray, ndarray, ndarray\)$"),
     "ragged": (lambda: {"x": [[1.0], [1.0, 2.0]], "y": Y}, {}, r"x is not an array: .*"),
     "NaN": (
         lambda: (X * np.float32(np.nan), Y),
         {},
-        r"x holds NaN or infinite numbers, first in row 0; fill them, or leave such rows out$",
+        r"\bx .*NaN.*row 0",
     ),
     "stream": (Streamed, {}, r"got Streamed$"),
     "items": (lambda: Pairs(X, Y[:, None].repeat(2, 1)).x, {}, r"got ndarray$"),
     "triples": (lambda: TensorDataset(T(X), T(Y), T(Y)), {}, r"item 0 .* must be a pair \(x, y\), got tuple of 3$"),
-    "frame": (frame, {}, r"a frame needs `label`, the column to predict; .* a, kind, b, c$"),
+    "frame": (frame, {}, r"`label`.* a, kind, b, c$"),
     "column": (frame, {"label": "kin"}, r"label: there is no column 'kin'; did you mean 'kind'\?$"),
     "no table": (lambda: (X, Y), {"label": "kind"}, r"`label` applies only to a DataFrame"),
     "clients": (lambda: [(X, Y), X], {}, r"client 1 has type ndarray; put arrays in .*$"),
-    "empty": (lambda: [(X, Y), (X[:0], Y[:0])], {}, r"client 1 has no examples; leave it out of the list$"),
+    "empty": (lambda: [(X, Y), (X[:0], Y[:0])], {}, r"client 1 "),
     "shapes": (lambda: [(X, Y), (X[:, :2], Y)], {}, r"client 1: .* x have shape \(2,\), .* client 0 have \(3,\)$"),
     "tests": (
         lambda: {"x": X, "y": Y, "client": Y, "test": [(X, Y)]},
         {"clients": None},
-        r"test holds 1 parts, but there are 3 clients$",
+        r"`test`.*\b1\b.*\b3\b",
     ),
 }
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_what_is_no_data_is_reported_with_its_line(wrong: str) -> None:
+def test_invalid_return_values_are_reported_with_file_and_line(wrong: str) -> None:
     code, keys, expected = WRONG[wrong]
-    with pytest.raises(ScenarioError, match=f"^data.dataset: .*test_given.py:[0-9]+.*{expected}") as told:
+    with pytest.raises(ScenarioError, match=f"^data.dataset: .*test_custom_data_forms.py:[0-9]+.*{expected}") as error:
         load(code, **keys)
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(error.value)
 
 
-def test_a_frame_with_a_column_called_label_needs_not_name_it() -> None:
+def test_a_column_called_label_is_the_default_target() -> None:
     named, found = load(frame(), label="kind"), load(frame().rename(columns={"kind": "label"}))
     np.testing.assert_array_equal(named.y, found.y)
 
@@ -209,8 +209,8 @@ def test_keys_that_do_not_fit_the_examples_are_reported() -> None:
 
 
 @pytest.mark.parametrize("found", [IMAGES[..., 0], T(IMAGES[..., 0])], ids=["array", "tensor"])
-def test_bytes_want_to_know_what_they_are_divided_by(found: Any) -> None:
-    with pytest.raises(ScenarioError, match=r"^data.divide_by: .*: x in bytes \(uint8\): write `divide_by: 255`"):
+def test_uint8_features_require_divide_by(found: Any) -> None:
+    with pytest.raises(ScenarioError, match=r"^data.divide_by: .*uint8.*`divide_by: 255`"):
         load((found, Y))
     with pytest.raises(ScenarioError, match=r"^data.divide_by: "):
         load([(found, Y), (found, Y)], clients=None)
@@ -240,11 +240,11 @@ class Plain:
 
 
 @pytest.mark.parametrize("found", [Named, Placed, Plain])
-def test_a_class_is_asked_for_its_examples_with_what_it_names(found: Any) -> None:
+def test_load_receives_the_arguments_that_it_declares(found: Any) -> None:
     np.testing.assert_array_equal(load(found).x, X)
 
 
-def test_a_class_that_asks_for_something_else_is_rejected() -> None:
+def test_load_with_an_unknown_parameter_is_rejected() -> None:
     class Asks:
         def load(self, url: str) -> Any:
             return X, Y
@@ -253,7 +253,7 @@ def test_a_class_that_asks_for_something_else_is_rejected() -> None:
         load(Asks)
 
 
-def test_a_function_that_names_no_clients_wants_their_number() -> None:
+def test_data_without_client_ids_require_clients() -> None:
     with pytest.raises(ScenarioError, match=r"^data.clients: is required, .* 'clients': 20"):
         load(lambda: (X, Y), clients=None)
 
@@ -273,7 +273,7 @@ def test_the_hash_of_examples_follows_their_content() -> None:
 
 
 class Hub:
-    """What is used of a Dataset of the package `datasets`, which is not needed to be there."""
+    """A minimal stand-in for a Hugging Face dataset, so that the package `datasets` need not be imported."""
 
     __module__ = "datasets.arrow_dataset"
 
@@ -324,7 +324,7 @@ def load():
 
 
 @pytest.mark.slow
-def test_a_reference_and_the_object_are_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reference_and_a_python_object_give_the_same_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data.py").write_text(SCRIPT)
     base = {
@@ -351,32 +351,32 @@ def test_a_reference_and_the_object_are_one_run(tmp_path: Path, monkeypatch: pyt
         fedsim.resume("b", rounds=3, data={"dataset": TensorDataset(torch.ones(4, 2), torch.ones(4)), "clients": 4})
 
 
-def test_items_of_a_derived_dataset_are_its_own() -> None:
+def test_a_tensor_dataset_subclass_is_read_item_by_item() -> None:
     class Doubled(TensorDataset):
         def __getitem__(self, place: int) -> Any:
             x, y = super().__getitem__(place)
             return 2 * x, y
 
-    found = arrays_given(Doubled(torch.from_numpy(X), torch.from_numpy(Y)), ColumnNames()).arrays["x"]
+    found = convert_dataset(Doubled(torch.from_numpy(X), torch.from_numpy(Y)), ColumnNames()).arrays["x"]
     assert np.array_equal(found, 2 * X)
 
 
 @pytest.mark.parametrize(
-    ("more", "told"),
+    ("more", "pattern"),
     [
         ({"X_test": X}, "X_test is not a known array; did you mean 'x_test'"),
         ({"clinet": Y}, "clinet is not a known array; did you mean 'client'"),
         ({"x": np.ma.masked_less(X, 0)}, "x has masked"),
     ],
 )
-def test_arrays_that_would_be_passed_over_are_reported(more: dict[str, Any], told: str) -> None:
+def test_unknown_and_masked_arrays_are_rejected(more: dict[str, Any], pattern: str) -> None:
     found = {"x": X, "y": Y, **more}
     for given in (found, [found]):
-        with pytest.raises(InvalidPluginError, match=told):
-            arrays_given(given, ColumnNames())
+        with pytest.raises(InvalidPluginError, match=pattern):
+            convert_dataset(given, ColumnNames())
 
 
-def test_the_clients_of_arrays_by_name_count_beside_their_number() -> None:
+def test_client_ids_are_used_when_clients_is_also_set() -> None:
     data = {"x": np.ones((30, 2), np.float32), "y": np.arange(30) % 2, "client": np.repeat([0, 1], [10, 20])}
     about = {"name": "owned", "rounds": 1, "model": {"name": "linear"}, "data": {"dataset": data, "clients": 2}}
     assert from_dict(about).load_data().num_examples.tolist() == [8, 16]

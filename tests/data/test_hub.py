@@ -74,13 +74,13 @@ def test_plain_features_and_a_natural_partition(hub: Callable[..., dict[str, Any
     assert data.label_counts().tolist() == [[0, 3], [3, 0]]
 
 
-def test_a_column_that_is_not_there_is_named_with_those_that_are(hub: Callable[..., dict[str, Any]]) -> None:
+def test_a_missing_column_is_reported_with_the_available_ones(hub: Callable[..., dict[str, Any]]) -> None:
     hub(train=table(image=PICTURES, kind=LABELS))
     with pytest.raises(ScenarioError, match=r"data\.path: .*train.*label.*image, kind"):
         Hub(path="x", clients=2).load(seed=1)
 
 
-def test_a_split_that_is_not_there_is_reported(hub: Callable[..., dict[str, Any]]) -> None:
+def test_a_missing_split_is_reported(hub: Callable[..., dict[str, Any]]) -> None:
     hub(train=table(image=PICTURES, label=LABELS))
     with pytest.raises(ScenarioError, match=r"data\.path: x .*'test'"):
         Hub(path="x", clients=2).load(seed=1)
@@ -92,6 +92,6 @@ def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -
         Hub(path="x", clients=2).load(seed=1)
 
 
-def test_only_the_natural_partition_counts_the_clients_itself() -> None:
+def test_clients_is_optional_only_for_the_natural_partition() -> None:
     assert [key for key, _ in Hub(path="x").problems()] == ["clients"]
     assert not list(Hub(path="x", partition=Natural()).problems())

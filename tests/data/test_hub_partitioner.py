@@ -24,21 +24,21 @@ strategy: {{name: fedavg}}
 """
 
 
-THEIRS = ["flwr-datasets==0.6.1", "datasets==3.6.0", "dill==0.4.1", "multiprocess==0.70.19", "xxhash==4.1.0"]
-THEIRS += ["huggingface-hub==0.36.0", "tqdm==4.70.1", "seaborn==0.13.2"]
+FLOWER_PACKAGES = ["flwr-datasets==0.6.1", "datasets==3.6.0", "dill==0.4.1", "multiprocess==0.70.19", "xxhash==4.1.0"]
+FLOWER_PACKAGES += ["huggingface-hub==0.36.0", "tqdm==4.70.1", "seaborn==0.13.2"]
 
 
 @pytest.fixture(scope="module")
-def theirs(tmp_path_factory: pytest.TempPathFactory) -> str:
+def flower_packages(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return a folder with flwr-datasets and what it needs beyond our own packages."""
     folder = tmp_path_factory.mktemp("theirs")
-    pip = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", str(folder), *THEIRS]
+    pip = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", str(folder), *FLOWER_PACKAGES]
     subprocess.run(pip, check=True)
     return str(folder)
 
 
 @pytest.mark.full
-@pytest.mark.filterwarnings("default")  # theirs are not ours to mend
+@pytest.mark.filterwarnings("default")  # The warnings come from flwr-datasets.
 @pytest.mark.parametrize(
     "partition",
     [
@@ -49,10 +49,10 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> str:
         '{kind: label_swap, share: 0.5, of: {kind: "flwr_datasets.partitioner:IidPartitioner"}}',
     ],
 )
-def test_a_partitioner_deals_by_the_runs_seed(
-    tmp_path: Path, theirs: str, partition: str, monkeypatch: pytest.MonkeyPatch
+def test_a_flower_partitioner_uses_the_run_seed(
+    tmp_path: Path, flower_packages: str, partition: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys, "path", [*sys.path, theirs])
+    monkeypatch.setattr(sys, "path", [*sys.path, flower_packages])
     importlib.invalidate_caches()
     (tmp_path / "w.yaml").write_text(SCENARIO.format(partition=partition))
     data = load(str(tmp_path / "w.yaml")).data
@@ -66,7 +66,7 @@ def test_a_partitioner_deals_by_the_runs_seed(
         assert not np.array_equal(one.order, data.load(2).order)
 
 
-LIKE_THEIRS = """
+STAND_IN_PARTITIONER = """
 import numpy as np
 
 
@@ -85,12 +85,10 @@ class Every:
 """
 
 
-def test_a_class_like_theirs_deals_with_the_clients_the_labels_and_the_seed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_partitioner_receives_clients_labels_and_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stand_in = SimpleNamespace(Dataset=SimpleNamespace(from_dict=lambda columns: columns))
     monkeypatch.setitem(sys.modules, "datasets", stand_in)
-    (tmp_path / "theirs.py").write_text(LIKE_THEIRS)
+    (tmp_path / "theirs.py").write_text(STAND_IN_PARTITIONER)
     file = tmp_path / "w.yaml"
     file.write_text(SCENARIO.format(partition="{kind: ./theirs.py:Every}"))
     data = load(str(file)).data

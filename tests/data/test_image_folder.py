@@ -200,7 +200,7 @@ def test_jpeg_files_that_a_browser_saved_as_jfif_are_read() -> None:
     assert len(loaded().x[:]) == 31
 
 
-def test_lazy_may_be_written_but_not_turned_off(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lazy_false_is_rejected_and_lazy_true_changes_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     assert scenario_hash(from_dict(scenario(lazy=True), {})) == scenario_hash(from_dict(scenario(), {}))
     assert command(lazy=False) == 2
     assert "data.lazy" in capsys.readouterr().err

@@ -237,7 +237,7 @@ def test_a_parameter_named_lazy_belongs_to_the_users_code() -> None:
     assert received == [True, True]
 
 
-def test_the_default_changes_no_hash_and_other_data_do() -> None:
+def test_the_hash_ignores_lazy_false_and_covers_the_data() -> None:
     def hashed(data: dict[str, Any]) -> str:
         return scenario_hash(from_dict({**BASE, "data": data}, {}))
 
@@ -253,7 +253,7 @@ def test_without_the_key_each_item_is_read_once() -> None:
     assert len(READS) == 35
 
 
-def test_remembered_items_have_the_same_hash() -> None:
+def test_cached_items_have_the_same_hash() -> None:
     pair = Pictures(6), Pictures(3)
     assert hash_examples(pair) == hash_examples(pair) == "d89d20b2798d4a08"  # as computed by release 0.2
     assert len(READS) == 9
@@ -318,10 +318,10 @@ JITTERED = {"dataset": "./mine.py:load", "clients": 4, "lazy": True}
 @pytest.mark.parametrize(
     ("engine", "model"),
     [
-        ("processes", "linear"),
+        pytest.param("processes", "linear", marks=pytest.mark.full),
         ("processes", "./mine.py:Net"),
         pytest.param("ray", "linear", marks=[pytest.mark.ray, pytest.mark.full]),
-        pytest.param("ray", "./mine.py:Net", marks=pytest.mark.ray),
+        pytest.param("ray", "./mine.py:Net", marks=[pytest.mark.ray, pytest.mark.full]),
     ],
 )
 def test_other_engines_equal_the_serial_engine(engine: str, model: str, request: pytest.FixtureRequest) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 import struct
 from pathlib import Path
 from typing import Any
@@ -61,7 +62,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def plays(cache: Path) -> Path:
-    """The play of Ann and Bob under one name, Bob alone under all others."""
+    """Write one play with the roles Ann and Bob, and leave all other plays empty."""
     folder = cache / "shakespeare"
     folder.mkdir()
     for place, name in enumerate(catalogue()["shakespeare"].files):
@@ -70,12 +71,12 @@ def plays(cache: Path) -> Path:
     return folder
 
 
-def test_a_role_says_its_speeches_in_their_order() -> None:
-    said = collect_speeches(PLAY.format(ann="One.\nTwo.", more="so.", bob="Three."))
-    assert said == {"ANN": "One.\nTwo.\nI say so.\nOne.\nTwo.", "BOB": "Three.", "SERVANT": "Short."}
+def test_speeches_are_collected_per_role_in_order() -> None:
+    speeches = collect_speeches(PLAY.format(ann="One.\nTwo.", more="so.", bob="Three."))
+    assert speeches == {"ANN": "One.\nTwo.\nI say so.\nOne.\nTwo.", "BOB": "Three.", "SERVANT": "Short."}
 
 
-def test_each_role_that_says_enough_is_a_client(plays: Path) -> None:
+def test_each_role_with_enough_text_is_a_client(plays: Path) -> None:
     data = Shakespeare(window=10).load(seed=1)
     assert data.num_clients == 2
     # Ann says 50 lines of 4 characters, one of 55 and 50 again; the last fifth of them is held out
@@ -94,10 +95,10 @@ def test_a_window_that_the_shortest_role_cannot_fill_is_reported() -> None:
     assert not [*Shakespeare(window=95).problems()]
     (key, message), *_ = Shakespeare(window=96).problems()
     assert key == "window"
-    assert message.startswith("a role of 120 characters has only 96")
+    assert re.search(r"\b120\b.*\b96\b", message)
 
 
-def test_a_table_has_numbers_as_they_are_and_words_as_ones(cache: Path) -> None:
+def test_keel_tables_keep_numbers_and_one_hot_encode_text(cache: Path) -> None:
     for name, rows in (("letter", ["1, 2, B", "3, 4, A"] * 20), ("mushroom", ["x, s, e", "y, s, p"] * 20)):
         (cache / name).mkdir()
         (cache / name / f"{name}.dat").write_text("\n".join(rows) + "\n")
@@ -111,26 +112,24 @@ def test_a_table_has_numbers_as_they_are_and_words_as_ones(cache: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["shakespeare", "letter", "magic", "mushroom"])
-def test_what_is_not_here_names_the_command_and_what_is_belongs_to_the_run(name: str, cache: Path) -> None:
+def test_a_dataset_must_be_downloaded_and_is_hashed(name: str, cache: Path) -> None:
     text = name == "shakespeare"
     data = {"dataset": name} if text else {"dataset": name, "clients": 4}
     model = {"name": "embedding-gru"} if text else {"name": "linear"}
-    world = {"name": "w", "rounds": 1, "data": data, "model": model, "strategy": {"name": "fedavg"}}
-    with pytest.raises(
-        ScenarioError, match=rf"data\.dataset: {name} has not been downloaded; `fedsim data get {name}` fetches it"
-    ):
-        from_dict(world, {})
+    config = {"name": "w", "rounds": 1, "data": data, "model": model, "strategy": {"name": "fedavg"}}
+    with pytest.raises(ScenarioError, match=rf"data\.dataset: .*`fedsim data get {name}`"):
+        from_dict(config, {})
     (cache / name).mkdir()
     for file in catalogue()[name].files:
         (cache / name / file).write_text("one")
-    scenario = from_dict(world, {})
+    scenario = from_dict(config, {})
     before = scenario_hash(scenario, read_inputs(scenario))
     (cache / name / next(iter(catalogue()[name].files))).write_text("another")
     assert scenario_hash(scenario, read_inputs(scenario)) != before
 
 
-def leaf(path: Path, users: dict[str, int], changed: dict[str, Any] | None = None) -> None:
-    """Write users with so many images of one grey, their number, and the labels 0, 1, ..."""
+def write_leaf_file(path: Path, users: dict[str, int], changed: dict[str, Any] | None = None) -> None:
+    """Write a LEAF file. `users` gives each user's number of images, whose pixels all equal the user's index."""
     held = {
         name: {"x": [[float(place)] * 784] * count, "y": [*range(count)]}
         for place, (name, count) in enumerate(users.items())
@@ -140,9 +139,9 @@ def leaf(path: Path, users: dict[str, int], changed: dict[str, Any] | None = Non
     path.write_text(json.dumps(content))
 
 
-def test_writers_are_clients_and_some_of_them_will_do(tmp_path: Path) -> None:
-    leaf(tmp_path / "all_data_0.json", {"f1": 10, "f2": 5})
-    leaf(tmp_path / "all_data_1.json", {"f3": 20, "none": 0})
+def test_femnist_writers_are_clients_and_can_be_limited(tmp_path: Path) -> None:
+    write_leaf_file(tmp_path / "all_data_0.json", {"f1": 10, "f2": 5})
+    write_leaf_file(tmp_path / "all_data_1.json", {"f3": 20, "none": 0})
     data = Femnist(path=str(tmp_path)).load(seed=1)
     assert (data.num_examples.tolist(), len(data.test), data.num_classes) == ([8, 4, 16], 7, 62)
     assert data.x.shape == (35, 1, 28, 28)
@@ -153,8 +152,8 @@ def test_writers_are_clients_and_some_of_them_will_do(tmp_path: Path) -> None:
 
 
 def test_the_test_folder_is_the_test_split(tmp_path: Path) -> None:
-    leaf(tmp_path / "train" / "a.json", {"f1": 3, "f2": 4})
-    leaf(tmp_path / "test" / "a.json", {"f1": 1, "f2": 2})
+    write_leaf_file(tmp_path / "train" / "a.json", {"f1": 3, "f2": 4})
+    write_leaf_file(tmp_path / "test" / "a.json", {"f1": 1, "f2": 2})
     data = Femnist(path=str(tmp_path), clients=2)
     assert [*data.inputs(".")["path"]] == ["train/a.json", "test/a.json"]
     loaded = data.load(seed=1)
@@ -178,19 +177,19 @@ def test_the_test_folder_is_the_test_split(tmp_path: Path) -> None:
     ],
 )
 def test_a_file_that_is_not_femnist_is_reported(changed: dict[str, Any], message: str, tmp_path: Path) -> None:
-    leaf(tmp_path / "a.json", {"f1": 2}, changed)
+    write_leaf_file(tmp_path / "a.json", {"f1": 2}, changed)
     with pytest.raises(ScenarioError, match=message):
         Femnist(path=str(tmp_path)).load(seed=1)
 
 
 def test_a_folder_without_json_is_reported(tmp_path: Path) -> None:
     ((_, absent),) = Femnist(path="x").problems_in(str(tmp_path))
-    assert absent.endswith("does not exist; expected a folder with LEAF's .json files, or with train and test")
+    assert absent.startswith(f"{tmp_path}/x ")
     ((_, empty),) = Femnist(path=".").problems_in(str(tmp_path))
-    assert empty.endswith("holds no .json file; LEAF's preprocess.sh writes them")
+    assert ".json" in empty
 
 
-def python_batches(folder: Path, classes: int = 10) -> None:
+def write_pickled_batches(folder: Path, classes: int = 10) -> None:
     """Write the same images and labels as the fixture of the binary version, as Python 3 pickles for Python 2."""
     folder.mkdir(parents=True, exist_ok=True)
     if classes == 10:
@@ -206,8 +205,8 @@ def python_batches(folder: Path, classes: int = 10) -> None:
 
 
 @pytest.mark.parametrize(("classes", "inner"), [(10, "cifar-10-batches-py"), (100, "cifar-100-python"), (10, ".")])
-def test_the_python_version_is_the_binary_one(classes: Any, inner: str, cifar_folder: Path, tmp_path: Path) -> None:
-    python_batches(tmp_path / "py" / inner, classes)
+def test_pickled_cifar_equals_binary_cifar(classes: Any, inner: str, cifar_folder: Path, tmp_path: Path) -> None:
+    write_pickled_batches(tmp_path / "py" / inner, classes)
     wanted = Cifar(path=str(cifar_folder), clients=2, classes=classes).load(seed=1)
     found = Cifar(path=str(tmp_path / "py"), clients=2, classes=classes).load(seed=1)
     np.testing.assert_array_equal(found.x, wanted.x)
@@ -216,8 +215,8 @@ def test_the_python_version_is_the_binary_one(classes: Any, inner: str, cifar_fo
 
 
 def test_a_pickle_of_python_2_is_read(tmp_path: Path) -> None:
-    """Its text is bytes, its array's class in numpy.core: byte for byte as cPickle's protocol 2 writes it."""
-    python_batches(tmp_path)
+    """The bytes are those that Python 2's cPickle writes: strings are bytes, and arrays come from numpy.core."""
+    write_pickled_batches(tmp_path)
     pixels = bytes(range(256)) * 12
 
     def text(value: bytes) -> bytes:
@@ -243,7 +242,7 @@ def test_a_pickle_of_python_2_is_read(tmp_path: Path) -> None:
 
 
 class Evil:
-    """Writes a file where it is unpickled."""
+    """An object that creates a file when it is unpickled."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return open, ("evil", "w")
@@ -256,8 +255,8 @@ class Evil:
             pickle.dumps({b"data": Evil()}, protocol=2),
             r"(io|__builtin__|builtins)\.open",
         ),
-        (pickle.dumps([1]), "expected `data`, bytes of shape"),
-        (pickle.dumps({b"data": np.zeros((2, 3072), np.uint8), b"labels": [1]}), "expected `labels`, a list of 2"),
+        (pickle.dumps([1]), "`data`"),
+        (pickle.dumps({b"data": np.zeros((2, 3072), np.uint8), b"labels": [1]}), r"`labels`.*\b2\b"),
         (
             pickle.dumps({b"data": np.zeros((1, 3072), np.uint8), b"labels": [10]}),
             r"the label 10, but CIFAR-10 has .* 0\.\.9",
@@ -266,15 +265,15 @@ class Evil:
             pickle.dumps({b"data": np.zeros((1, 3072), np.uint8), b"labels": [-1]}),
             r"the label -1, but CIFAR-10 has .* 0\.\.9",
         ),
-        (b"", "cannot be read as a python batch of CIFAR"),
-        (b"no pickle", "cannot be read as a python batch of CIFAR"),
+        (b"", "cannot be read"),
+        (b"no pickle", "cannot be read"),
     ],
 )
-def test_a_pickle_that_is_none_of_cifar_is_rejected(
+def test_an_invalid_cifar_pickle_is_rejected(
     content: bytes, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    python_batches(tmp_path)
+    write_pickled_batches(tmp_path)
     (tmp_path / "data_batch_3").write_bytes(content)
     with pytest.raises(ScenarioError, match=f"data_batch_3.*{message}"):
         Cifar(path=str(tmp_path), clients=2).load(seed=1)

@@ -52,14 +52,14 @@ def test_features_of_a_vector_are_channels_and_a_constant_one_is_divided_by_one(
     np.testing.assert_allclose(standard.std(axis=0), [1, 1, 0], rtol=1e-2, atol=1e-2)
 
 
-def test_given_statistics_are_taken_as_they_are() -> None:
+def test_given_statistics_are_used_unchanged() -> None:
     plain = Digits(clients=5, partition=Iid()).load(1)
     given = Digits(clients=5, partition=Iid(), normalise=Statistics(mean=(0.25,), std=(0.5,))).load(1)
     np.testing.assert_array_equal(examples(given), (examples(plain) - 0.25) / 0.5)
     np.testing.assert_array_equal(given.order, plain.order)
 
 
-def test_the_pool_on_the_device_and_the_host_give_identical_results() -> None:
+def test_normalization_on_the_device_equals_that_in_numpy() -> None:
     data = Digits(clients=5, partition=Iid(), normalise="channel").load(1)
     clients, positions = np.array([0, 3]), np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
@@ -73,22 +73,22 @@ def test_the_pool_on_the_device_and_the_host_give_identical_results() -> None:
 @pytest.mark.parametrize(
     ("how", "message"),
     [
-        (Statistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: give one number per channel: expected 1"),
+        (Statistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: .* 1, .* 2"),
     ],
 )
-def test_other_channels_are_rejected(how: Statistics, message: str) -> None:
+def test_statistics_for_the_wrong_number_of_channels_are_rejected(how: Statistics, message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         normalize_data(Digits(clients=5).load(1), how)
 
 
-def test_tokens_have_no_mean() -> None:
+def test_token_ids_cannot_be_normalized() -> None:
     data = Digits(clients=5).load(1)
     tokens = Partitioned(data.x.astype(np.int64), data.y, data.order, data.offsets, 10, None)
     with pytest.raises(ScenarioError, match=r"^data\.normalise: "):
         normalize_data(tokens, "channel")
 
 
-def test_a_run_is_another_with_other_features(tmp_path: Path) -> None:
+def test_normalization_changes_the_hash_and_the_result(tmp_path: Path) -> None:
     base = {"name": "n", "rounds": 2, "data": {"dataset": "digits", "clients": 5}, "model": {"name": "linear"}}
     channel = {**base, "data": {**base["data"], "normalise": "channel"}}  # type: ignore[dict-item]
     none = {**base, "data": {**base["data"], "normalise": None}}  # type: ignore[dict-item]
@@ -98,7 +98,7 @@ def test_a_run_is_another_with_other_features(tmp_path: Path) -> None:
     assert runs[0].summary["params_sha256"] != runs[1].summary["params_sha256"]
 
 
-def test_a_channel_of_one_value_is_left_at_zero() -> None:
+def test_a_constant_channel_is_not_scaled() -> None:
     x = np.stack([np.full(1000, 37 / 255), np.arange(1000.0)], axis=1)  # the mean is off by rounding
     mean, std = _measure_channels(x, np.arange(1000), 1.0)
     assert std[0] == 1.0

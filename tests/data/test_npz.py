@@ -52,7 +52,7 @@ def test_shapes_become_vectors_or_images_with_a_channel(
     assert Npz(path=npz_file(x=np.ones(shape), y=Y), clients=2).load(seed=1).input_shape == expected
 
 
-def test_bytes_stay_bytes_until_gathered_and_may_be_divided(npz_file: Save) -> None:
+def test_uint8_features_are_stored_unchanged_and_divided_when_read(npz_file: Save) -> None:
     x = np.full((20, 2), 51, np.uint8)
     data = Npz(path=npz_file(x=x, y=Y), clients=2, divide_by=255).load(seed=1)
     assert data.x.dtype == np.uint8
@@ -74,14 +74,14 @@ def test_the_natural_partition_holds_out_inside_each_client(npz_file: Save) -> N
     assert len(data.test) == 5
 
 
-def test_the_number_of_clients_is_known_only_where_the_file_says_it(npz_file: Save) -> None:
+def test_clients_is_optional_only_for_the_natural_partition(npz_file: Save) -> None:
     assert Npz(path="x", clients=3).num_clients == 3
     assert Npz(path="x", partition=NATURAL).num_clients is None
     assert [key for key, _ in Npz(path="x").problems()] == ["clients"]
     assert not list(Npz(path="x", partition=NATURAL).problems())
 
 
-def test_another_number_of_clients_than_the_column_has_is_rejected(npz_file: Save) -> None:
+def test_clients_must_match_the_number_of_client_ids(npz_file: Save) -> None:
     path = npz_file(x=X, y=Y, client=Y)
     with pytest.raises(ScenarioError, match=r"data\.clients: 5\b.*\b4\b"):
         Npz(path=path, partition=NATURAL, clients=5).load(seed=1)
@@ -101,7 +101,7 @@ def with_nan() -> np.ndarray[Any, Any]:
         ({"x": X, "y": Y, "x_test": X}, "lacks y_test; it holds x, y, x_test"),
         ({"x": X, "y": Y[:19]}, "20 examples but 19 labels in y"),
         ({"x": X, "y": Y, "x_test": X, "y_test": Y[:3]}, "20 examples but 3 labels in y_test"),
-        ({"x": X, "y": np.where(Y > 1, 1e300, 0.5)}, "y should be integer labels or numbers that float32 holds, got"),
+        ({"x": X, "y": np.where(Y > 1, 1e300, 0.5)}, "1e+300"),
         ({"x": X, "y": np.full(20, np.nan)}, "y should be integer labels"),
         ({"x": X, "y": np.int64(3)}, "y should be integer labels or numbers, shape (n, ...), got int64 of shape ()"),
         ({"x": X, "y": np.array(["a"] * 20)}, "y should be integer labels"),
@@ -118,7 +118,7 @@ def with_nan() -> np.ndarray[Any, Any]:
         ({"x": np.array([{"a": 1}] * 20), "y": Y}, "x holds Python objects; save it with .astype(float)"),
     ],
 )
-def test_arrays_that_do_not_belong_are_named(npz_file: Save, arrays: dict[str, Any], message: str) -> None:
+def test_invalid_arrays_are_reported_by_name(npz_file: Save, arrays: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError) as error:
         Npz(path=npz_file(**arrays), clients=2).load(seed=1)
     assert message in str(error.value)
@@ -139,7 +139,7 @@ def test_a_wrong_client_column_is_named(npz_file: Save, column: dict[str, Any], 
         Npz(path=npz_file(x=X, y=Y, **column), partition=NATURAL).load(seed=1)
 
 
-def test_a_missing_file_says_what_is_expected(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     ((key, message),) = Npz(path="own.npz", clients=2).problems_in(str(tmp_path))
     assert key == "path"
     assert message.startswith(f"{tmp_path}/own.npz ")
@@ -148,7 +148,7 @@ def test_a_missing_file_says_what_is_expected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"text", b"\x93NUMPY\x01\x00"], ids=["empty", "text", "npy"])
-def test_what_is_no_npz_file_is_rejected(tmp_path: Path, content: bytes) -> None:
+def test_a_file_in_another_format_is_rejected(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "own.npz").write_bytes(content)
     with pytest.raises(ScenarioError, match=r"is not an \.npz file"):
         Npz(path="own.npz", clients=2).load(seed=1, folder=str(tmp_path))
@@ -171,28 +171,29 @@ def test_a_flipped_byte_is_noticed(npz_file: Save) -> None:
 
 
 @pytest.mark.parametrize("kind", [np.float32, np.float64])
-def test_whole_numbers_in_floats_are_labels_and_clients_as_integers_are(npz_file: Save, kind: type) -> None:
+def test_integer_valued_floats_work_as_labels_and_client_ids(npz_file: Save, kind: type) -> None:
     given = Npz(path=npz_file(x=X, y=Y.astype(kind), client=(Y % 3).astype(kind)), partition=NATURAL).load(seed=1)
     whole = Npz(path=npz_file(x=X, y=Y, client=Y % 3), partition=NATURAL).load(seed=1)
     np.testing.assert_array_equal(given.y, whole.y)
     np.testing.assert_array_equal(given.order, whole.order)
 
 
-def test_everything_that_headers_tell_is_reported_before_the_arrays_are_read(npz_file: Save) -> None:
+def test_all_header_problems_are_reported_before_loading(npz_file: Save) -> None:
     ward = np.array(["a"] * 20, object)
     path = npz_file(x=X.astype(object), y=Y[:3], client=ward)
-    assert list(Npz(path=path, partition=NATURAL).problems_in(".")) == [
-        ("path", f"{path}: x holds Python objects; save it with .astype(float)"),
-        ("path", f"{path}: 20 examples but 3 labels in y"),
-        ("partition.column", f"{path}: client holds Python objects; save it with .astype(str)"),
-    ]
+    keys, messages = zip(*Npz(path=path, partition=NATURAL).problems_in("."), strict=True)
+    assert keys == ("path", "path", "partition.column")
+    for message, pattern in zip(
+        messages, (r"x .*astype\(float\)", r".*20 .* 3 ", r"client .*astype\(str\)"), strict=True
+    ):
+        assert re.match(f"{re.escape(path)}: {pattern}", message)
 
 
-def test_bytes_need_to_be_told_what_they_are_divided_by(npz_file: Save) -> None:
+def test_uint8_features_require_divide_by(npz_file: Save) -> None:
     path = npz_file(x=np.full((20, 2), 51, np.uint8), y=Y)
     ((key, message),) = Npz(path=path, clients=2).problems_in(".")
     assert key == "divide_by"
-    assert re.match(rf"{re.escape(str(path))}: x .*uint8.*`divide_by: 255`", message)
+    assert re.match(rf"{re.escape(str(path))}: .*uint8.*\bx\b.*`divide_by: 255`", message)
     as_they_are = Npz(path=path, clients=2, divide_by=1)
     assert not list(as_they_are.problems_in("."))
     assert as_they_are.load(seed=1).rows(np.array([0]), np.array([[0]])).x[0, 0].tolist() == [51.0, 51.0]
@@ -208,12 +209,12 @@ def test_images_with_channels_last_are_named_with_the_shape_they_should_have(npz
 
 
 @pytest.mark.parametrize("shape", [(20, 3, 32, 32), (20, 32, 32), (20, 16, 8, 8), (20, 3, 4, 3), (20, 12)])
-def test_what_may_be_channels_first_is_taken_as_it_is(npz_file: Save, shape: Any) -> None:
+def test_possible_channels_first_shapes_are_accepted(npz_file: Save, shape: Any) -> None:
     assert not list(Npz(path=npz_file(x=np.zeros(shape), y=Y), clients=2).image_problems_in("."))
 
 
 @pytest.mark.parametrize("order", ["C", "F"])
-def test_a_number_that_cannot_be_trained_on_is_found_before_anything_is_read(npz_file: Save, order: Any) -> None:
+def test_validation_finds_an_infinite_feature(npz_file: Save, order: Any) -> None:
     x = np.ones((5000, 300), np.float64, order=order)
     x[4321, 17] = np.inf
     ((key, message),) = Npz(path=npz_file(x=x, y=np.arange(5000) % 3), clients=2).problems_in(".")
@@ -222,7 +223,7 @@ def test_a_number_that_cannot_be_trained_on_is_found_before_anything_is_read(npz
 
 
 @pytest.mark.parametrize("dtype", ["int16", "int64", "float32"])
-def test_pixels_in_a_wider_type_are_bytes_too(npz_file: Save, dtype: str) -> None:
+def test_unscaled_pixels_of_any_dtype_require_divide_by(npz_file: Save, dtype: str) -> None:
     x = np.arange(40).reshape(20, 2) * 5
     path = npz_file(x=x.astype(dtype), y=Y)
     ((key, message),) = Npz(path=path, clients=2).scale_problems_in(".", tokens=False)

@@ -44,7 +44,7 @@ any_partition = st.one_of(
 )
 
 
-def test_the_catalogue_names_every_kind() -> None:
+def test_the_catalog_lists_every_partition() -> None:
     assert list(partitions.catalogue()) == [
         *("dirichlet", "fraction", "iid", "label_shares", "label_swap", "natural", "quantity"),
         *("shards", "similarity", "two_tier"),
@@ -57,7 +57,7 @@ def test_the_catalogue_names_every_kind() -> None:
     clients=st.integers(1, 20),
     seed=st.integers(0, 2**63),
 )
-def test_each_example_has_one_owner_and_each_client_its_least(
+def test_each_example_has_one_client_and_each_client_enough_examples(
     partition: Dealing, labels: list[int], clients: int, seed: int
 ) -> None:
     least = getattr(partition, "min_examples", getattr(partition, "per_client", 1))
@@ -74,14 +74,14 @@ def test_each_example_has_one_owner_and_each_client_its_least(
 
 
 @pytest.mark.parametrize("partition", POOLED, ids=lambda p: p.kind)
-def test_the_same_seed_deals_the_same_and_another_seed_another(partition: Dealing) -> None:
+def test_the_seed_determines_the_partition(partition: Dealing) -> None:
     first = partition.owners(LABELS, 50, seed=1)
     np.testing.assert_array_equal(first, partition.owners(LABELS, 50, seed=1))
     assert (first != partition.owners(LABELS, 50, seed=2)).mean() > 0.5
 
 
 @pytest.mark.parametrize("partition", POOLED, ids=lambda p: p.kind)
-def test_the_labels_given_stay_untouched(partition: Dealing) -> None:
+def test_partitions_do_not_modify_the_labels(partition: Dealing) -> None:
     labels = LABELS.copy()
     labels.setflags(write=False)
     partition.owners(labels, 50, seed=1)
@@ -154,7 +154,7 @@ def test_quantity_with_sigma_zero_is_equal_sizes() -> None:
     assert sizes.tolist() == [100] * 50
 
 
-def test_quantity_sizes_have_the_log_deviation_asked_for() -> None:
+def test_quantity_log_sizes_have_standard_deviation_sigma() -> None:
     sizes = np.bincount(Quantity(sigma=0.5).owners(np.zeros(200_000, np.int64), 1000, seed=1))
     assert np.log(sizes).std() == pytest.approx(0.5, rel=0.1)
 

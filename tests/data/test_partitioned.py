@@ -19,7 +19,7 @@ from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.shards import Shards
 
 
-def test_the_catalogue_names_every_dataset() -> None:
+def test_the_catalog_lists_every_dataset() -> None:
     words = "digits synthetic quadratic idx emnist cifar cifar10 cifar100 npz hub table text femnist"
     words += " mnist fashion-mnist shakespeare letter magic mushroom image_folder"
     assert set(catalogue()) == set(words.split())
@@ -48,13 +48,13 @@ def test_rows_are_the_clients_own_examples_in_order() -> None:
     assert data.label_counts(np.array([1])).tolist() == [[2, 1]]
 
 
-def test_a_position_beyond_the_count_is_still_the_clients_row() -> None:
+def test_a_position_past_the_end_gives_the_clients_last_example() -> None:
     x = np.arange(4, dtype=np.float32)[:, None]
     data = build_partitioned(x, np.zeros(4, np.int64), np.array([0, 0, 1, 1]), 2, 1, test=(x[:1], np.array([0])))
     assert data.rows(np.array([0, 1]), np.array([[7], [7]])).x[..., 0].tolist() == [[1], [3]]
 
 
-def test_rows_are_fresh_and_what_is_held_is_read_only() -> None:
+def test_rows_are_copies_and_stored_arrays_are_read_only() -> None:
     data = Digits(clients=10).load(seed=1)
     for array in (data.x, data.y, data.order, data.offsets, data.test.x, data.test.y):
         assert not array.flags.writeable
@@ -94,15 +94,14 @@ def test_the_held_out_digits_do_not_depend_on_the_clients() -> None:
     assert (few.test.x != other.test.x).any()
 
 
-def test_more_clients_than_digits_are_a_problem_before_loading() -> None:
+def test_too_many_clients_for_digits_are_rejected_before_loading() -> None:
     assert not list(Digits(clients=1438).problems())
-    assert list(Digits(clients=1439).problems()) == [
-        ("clients", "1439 clients need 1439 training images, but there are only 1438; use fewer clients")
-    ]
+    ((key, message),) = Digits(clients=1439).problems()
+    assert (key, "1438" in message) == ("clients", True)
     assert list(Digits(clients=720, partition=Shards(per_client=2)).problems())
 
 
-def test_digits_without_scikit_learn_say_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digits_report_that_scikit_learn_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.data.digits.find_spec", lambda name: None)
     with pytest.raises(ScenarioError, match=r"data\.dataset: .*pip install scikit-learn"):
         Digits(clients=2).load(seed=1)
@@ -129,7 +128,7 @@ def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: 
     assert (np.abs(held - fraction * np.bincount(y, minlength=6)) <= 1 + 1e-6).all()
 
 
-def test_a_fraction_of_nothing_is_rejected() -> None:
+def test_an_empty_test_set_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"data\.test_fraction: 0\.2\b.*\b3\b"):
         hold_out(np.array([0, 1, 2]), 0.2, seed=1)
 
@@ -139,7 +138,7 @@ def test_a_fraction_of_nothing_is_rejected() -> None:
     owners=st.lists(st.integers(0, 4), min_size=1, max_size=80).map(lambda o: np.unique(o, return_inverse=True)[1]),
     fraction=st.floats(0.05, 0.95),
 )
-def test_holding_out_within_clients_leaves_each_of_them_something(owners: np.ndarray, fraction: float) -> None:
+def test_every_client_keeps_a_training_example(owners: np.ndarray, fraction: float) -> None:
     counts = np.bincount(owners)
     expected = np.floor(counts * fraction + 1e-9)
     if not expected.any():

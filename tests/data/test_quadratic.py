@@ -9,7 +9,7 @@ from fedsim.data.partitions.iid import Iid
 from fedsim.data.quadratic import Quadratic
 
 
-def test_centers_and_curvature_arrive_as_written() -> None:
+def test_centers_and_curvature_are_loaded_unchanged() -> None:
     data = Quadratic(centers=((0.0, 1.0), (2.0, 3.0)), curvature=(1.0, 0.5), noise=0.25).load(seed=1)
     assert data.centers.tolist() == [[0, 1], [2, 3]]
     assert data.curvature.tolist() == [1, 0.5]
@@ -49,7 +49,7 @@ def test_clients_and_partition_are_accepted_when_they_agree() -> None:
         ({"centers": ((0.0,),), "clients": 3}, "clients", "must equal the number of centers"),
     ],
 )
-def test_what_does_not_fit_together_is_named(options: dict[str, object], key: str, message: str) -> None:
+def test_inconsistent_options_are_reported_at_their_key(options: dict[str, object], key: str, message: str) -> None:
     ((found, text),) = Quadratic(**options).problems()  # type: ignore[arg-type]
     assert found == key
     assert message in text

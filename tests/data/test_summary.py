@@ -1,4 +1,4 @@
-"""What `fedsim data` shows: numbers checked by hand, and a picture for every size of population."""
+"""The output of `fedsim data`: statistics checked by hand, and a plot for any number of clients and labels."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def summary_of(labels: list[list[int]]) -> DataSummary:
     return DataSummary(counts.sum(axis=1), np.arange(len(counts)), counts)
 
 
-def test_numbers_of_a_small_split_by_hand() -> None:
+def test_statistics_equal_a_hand_calculation() -> None:
     summary = summary_of([[4, 0, 0], [1, 1, 2]])
     assert summary.overall_label_shares.tolist() == [0.625, 0.125, 0.25]
     assert summary.labels_held.tolist() == [1, 3]
@@ -29,14 +29,14 @@ def test_numbers_of_a_small_split_by_hand() -> None:
     assert summary.distance.tolist() == [0.375, 0.375]
 
 
-def test_all_clients_in_memory_are_looked_at() -> None:
+def test_data_in_memory_is_summarized_for_all_clients() -> None:
     data = Digits(clients=30).load(seed=1)
     summary = summarize_labels(data)
     np.testing.assert_array_equal(summary.labels, data.label_counts())
     np.testing.assert_array_equal(summary.num_examples, data.num_examples)
 
 
-def test_of_a_million_clients_a_thousand_are_looked_at() -> None:
+def test_generated_data_is_summarized_for_a_sample_of_clients() -> None:
     summary = summarize_labels(Synthetic(clients=1_000_000, examples=20, dimension=4).load(seed=1))
     assert summary.looked_at.tolist() == list(range(0, 1_000_000, 1000))
     assert summary.labels.sum(axis=1).tolist() == [20] * 1000
@@ -44,20 +44,20 @@ def test_of_a_million_clients_a_thousand_are_looked_at() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("clients", [1, 30, 90, 450])
-def test_a_picture_is_drawn_for_any_number_of_clients(clients: int) -> None:
+@pytest.mark.parametrize("clients", [1, 450, *(pytest.param(count, marks=pytest.mark.full) for count in (30, 90))])
+def test_the_plot_is_drawn_for_any_number_of_clients(clients: int) -> None:
     data = Digits(clients=clients, partition=Dirichlet(alpha=0.1)).load(seed=1)
     assert draw(summarize_labels(data), "name", "what").startswith(PNG)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("classes", [2, 10, 100])
-def test_a_picture_is_drawn_for_any_number_of_labels(classes: int) -> None:
+@pytest.mark.parametrize("classes", [100, *(pytest.param(count, marks=pytest.mark.full) for count in (2, 10))])
+def test_the_plot_is_drawn_for_any_number_of_labels(classes: int) -> None:
     data = Synthetic(clients=12, classes=classes, dimension=5).load(seed=1)
     assert draw(summarize_labels(data), "name", "what").startswith(PNG)
 
 
-def test_a_picture_is_the_same_every_time() -> None:
+def test_the_plot_is_the_same_every_time() -> None:
     summary: Any = summarize_labels(Digits(clients=10).load(seed=1))
     assert draw(summary, "name", "what") == draw(summary, "name", "what")
 

@@ -21,8 +21,8 @@ from fedsim.data.synthetic import (
 )
 
 
-def on_demand(law: Synthetic, seed: int = 1) -> SyntheticData:
-    return SyntheticData(law, seed, _draw_client_sizes(law, seed), _generate_test_set(law, seed))
+def on_demand(config: Synthetic, seed: int = 1) -> SyntheticData:
+    return SyntheticData(config, seed, _draw_client_sizes(config, seed), _generate_test_set(config, seed))
 
 
 def grid(clients: list[int], width: int) -> tuple[np.ndarray, np.ndarray]:
@@ -60,19 +60,19 @@ def test_models_vary_by_alpha_between_clients_and_by_one_inside() -> None:
 
 
 def test_labels_are_the_largest_logit_of_the_clients_own_model() -> None:
-    law = Synthetic(clients=5, examples=50, dimension=7, classes=4, test_examples=1)
-    rows = on_demand(law).rows(*grid([0, 1, 2, 3, 4], 50))
-    _, models = _draw_client_models(law, 1, np.arange(5))
+    config = Synthetic(clients=5, examples=50, dimension=7, classes=4, test_examples=1)
+    rows = on_demand(config).rows(*grid([0, 1, 2, 3, 4], 50))
+    _, models = _draw_client_models(config, 1, np.arange(5))
     w, b = models[:, :-1] * 2.0**-12, models[:, -1] * 2.0**-12
     for client in range(5):
         logits = rows.x[client].astype(np.float64) @ w[client] + b[client]
         np.testing.assert_array_equal(rows.y[client], logits.argmax(axis=1))
 
 
-def test_logits_are_exact_sums_so_their_order_is_no_matter() -> None:
-    law = Synthetic(clients=3, examples=200, test_examples=1)
-    x = on_demand(law).rows(*grid([0, 1, 2], 200)).x.astype(np.float64)
-    _, models = _draw_client_models(law, 1, np.arange(3))
+def test_logits_do_not_depend_on_the_order_of_summation() -> None:
+    config = Synthetic(clients=3, examples=200, test_examples=1)
+    x = on_demand(config).rows(*grid([0, 1, 2], 200)).x.astype(np.float64)
+    _, models = _draw_client_models(config, 1, np.arange(3))
     forwards = np.stack([x[..., j, None] * models[:, None, j] for j in range(60)]).cumsum(axis=0)[-1]
     backwards = np.stack([x[..., j, None] * models[:, None, j] for j in reversed(range(60))]).cumsum(axis=0)[-1]
     np.testing.assert_array_equal(forwards, backwards)
@@ -87,13 +87,13 @@ def test_alpha_changes_no_label_because_softmax_ignores_a_common_shift() -> None
 
 
 def test_iid_clients_share_one_model_and_one_mean() -> None:
-    law = Synthetic(clients=4, iid=True)
-    means, models = _draw_client_models(law, 1, np.arange(4))
+    config = Synthetic(clients=4, iid=True)
+    means, models = _draw_client_models(config, 1, np.arange(4))
     assert not means.any()
     assert models.shape == (1, 61, 10)
 
 
-def test_lognormal_sizes_follow_the_law() -> None:
+def test_client_sizes_are_lognormal() -> None:
     sizes = _draw_client_sizes(Synthetic(clients=20_000), 1)
     assert sizes.min() >= 50
     logs = np.log(sizes[sizes > 300] - 50)  # rounding down matters little there
@@ -102,12 +102,12 @@ def test_lognormal_sizes_follow_the_law() -> None:
     assert (np.log(sizes - 49.5) > 6).mean() == pytest.approx(0.1587, abs=0.01)  # one sigma above
 
 
-def test_the_sizes_of_a_law_with_other_numbers() -> None:
+def test_lognormal_options_set_the_client_sizes() -> None:
     sizes = _draw_client_sizes(Synthetic(clients=1000, examples=Lognormal(mean=2.0, sigma=0.0, min=3)), 1)
     assert set(sizes.tolist()) == {7 + 3}
 
 
-def test_a_law_of_impossible_sizes_is_a_problem() -> None:
+def test_huge_client_sizes_are_rejected() -> None:
     assert [key for key, _ in Lognormal(mean=4, sigma=40).problems()] == ["mean"]
     assert not list(Lognormal().problems())
 
@@ -125,7 +125,7 @@ def test_a_client_is_the_same_whatever_the_number_of_clients(seed: int, few: int
 
 
 @pytest.mark.parametrize("iid", [False, True])
-def test_a_client_is_the_same_in_every_company_and_batch(iid: bool) -> None:
+def test_examples_do_not_depend_on_the_other_requested_examples(iid: bool) -> None:
     data = on_demand(Synthetic(clients=300, examples=40, test_examples=1, iid=iid))
     everyone = data.rows(*grid(list(range(300)), 40))
     draw = np.random.default_rng(0)
@@ -137,9 +137,9 @@ def test_a_client_is_the_same_in_every_company_and_batch(iid: bool) -> None:
         np.testing.assert_array_equal(rows.y, everyone.y[clients[:, None], positions])
 
 
-def test_held_data_equals_data_made_on_demand() -> None:
-    law = Synthetic(clients=30, examples=Lognormal(mean=2, sigma=2, min=1), dimension=8, test_examples=20)
-    lazy, held = on_demand(law), law.load(seed=1)
+def test_data_in_memory_equals_data_generated_on_demand() -> None:
+    config = Synthetic(clients=30, examples=Lognormal(mean=2, sigma=2, min=1), dimension=8, test_examples=20)
+    lazy, held = on_demand(config), config.load(seed=1)
     assert isinstance(held, Partitioned)
     np.testing.assert_array_equal(held.num_examples, lazy.num_examples)
     np.testing.assert_array_equal(held.label_counts(), lazy.label_counts())
@@ -149,10 +149,10 @@ def test_held_data_equals_data_made_on_demand() -> None:
         np.testing.assert_array_equal(held.rows(*ask).y, lazy.rows(*ask).y)
 
 
-def test_a_long_client_is_made_in_pieces_that_fit_together() -> None:
-    law = Synthetic(clients=2, examples=70_000, dimension=2, classes=2, test_examples=1)
-    held = materialize(on_demand(law))
-    rows = on_demand(law).rows(np.array([1]), np.array([[0, 65_535, 65_536, 69_999]]))
+def test_a_large_client_is_generated_in_consistent_blocks() -> None:
+    config = Synthetic(clients=2, examples=70_000, dimension=2, classes=2, test_examples=1)
+    held = materialize(on_demand(config))
+    rows = on_demand(config).rows(np.array([1]), np.array([[0, 65_535, 65_536, 69_999]]))
     np.testing.assert_array_equal(held.x[[70_000, 135_535, 135_536, 139_999]], rows.x[0])
 
 
@@ -170,18 +170,18 @@ def test_label_counts_of_some_clients_are_rows_of_all() -> None:
     assert data.label_counts().sum(axis=1).tolist() == [20] * 50
 
 
-def test_the_test_split_is_fresh_and_spread_over_the_clients() -> None:
-    law = Synthetic(clients=4, examples=10, dimension=3, test_examples=10)
-    held_out = _generate_test_set(law, 1)
+def test_the_test_set_shares_no_example_with_the_training_set() -> None:
+    config = Synthetic(clients=4, examples=10, dimension=3, test_examples=10)
+    held_out = _generate_test_set(config, 1)
     assert held_out.x.shape == (10, 3)
-    own = on_demand(law).rows(*grid([0, 1, 2, 3], 10)).x.reshape(-1, 3)
+    own = on_demand(config).rows(*grid([0, 1, 2, 3], 10)).x.reshape(-1, 3)
     assert not (held_out.x[:, None] == own[None]).all(axis=2).any()
 
 
-def test_the_test_split_follows_the_clients_laws() -> None:
-    law = Synthetic(clients=2, examples=10, beta=10.0, test_examples=4000)
-    x = _generate_test_set(law, 1).x
-    means, _ = _draw_client_models(law, 1, np.arange(2))
+def test_the_test_set_follows_the_client_distributions() -> None:
+    config = Synthetic(clients=2, examples=10, beta=10.0, test_examples=4000)
+    x = _generate_test_set(config, 1).x
+    means, _ = _draw_client_models(config, 1, np.arange(2))
     np.testing.assert_allclose(x[0::2].mean(axis=0), means[0], atol=0.15)
     np.testing.assert_allclose(x[1::2].mean(axis=0), means[1], atol=0.15)
 
@@ -191,18 +191,20 @@ def test_the_test_split_follows_the_clients_laws() -> None:
     [{"alpha": 3.0}, {"beta": 3.0}, {"iid": True}, {"dimension": 59}, {"classes": 9}, {"examples": 11}],
     ids=lambda change: next(iter(change)),
 )
-def test_every_option_reaches_the_law(change: dict[str, object]) -> None:
+def test_every_option_changes_the_distribution(change: dict[str, object]) -> None:
     plain = Synthetic(clients=3, examples=10)
     other = dataclasses.replace(plain, **change)  # type: ignore[arg-type]
-    laws = [[*_draw_client_models(law, 1, np.arange(3)), _draw_client_sizes(law, 1)] for law in (plain, other)]
-    assert any(a.shape != b.shape or (a != b).any() for a, b in zip(*laws, strict=True))
+    distributions = [
+        [*_draw_client_models(config, 1, np.arange(3)), _draw_client_sizes(config, 1)] for config in (plain, other)
+    ]
+    assert any(a.shape != b.shape or (a != b).any() for a, b in zip(*distributions, strict=True))
 
 
 def test_seeds_give_different_data() -> None:
-    law = Synthetic(clients=3, examples=10)
-    assert (law.load(1).rows(*grid([0], 10)).x != law.load(2).rows(*grid([0], 10)).x).all()
+    config = Synthetic(clients=3, examples=10)
+    assert (config.load(1).rows(*grid([0], 10)).x != config.load(2).rows(*grid([0], 10)).x).all()
 
 
-def test_no_clients_asked_for_give_no_rows() -> None:
+def test_an_empty_request_gives_no_rows() -> None:
     data = on_demand(Synthetic(clients=3, examples=10, test_examples=1))
     assert data.rows(np.zeros(0, np.int64), np.zeros((0, 5), np.int64)).x.shape == (0, 5, 60)

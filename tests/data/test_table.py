@@ -48,14 +48,14 @@ def test_every_kind_of_file_gives_the_same_examples(folder: str, name: str) -> N
 
 
 @pytest.mark.parametrize(("label", "classes"), [("kind", 3), ("smokes", 2), ("stars", 5), ("price", 0), ("height", 0)])
-def test_the_label_column_says_what_is_learnt(folder: str, label: str, classes: int) -> None:
+def test_the_label_column_selects_classification_or_regression(folder: str, label: str, classes: int) -> None:
     data = Table(path="t.csv", label=label, clients=4).load(1, folder)
     assert Targets.of(data) == Targets((), classes)
     assert data.test is not None
     assert len(data.test) == 4
 
 
-def test_columns_of_pixels_need_to_be_told_what_they_are_divided_by(tmp_path: Path) -> None:
+def test_pixel_columns_require_divide_by(tmp_path: Path) -> None:
     pixels = np.random.default_rng(1).integers(0, 256, (40, 64))
     frame = pd.DataFrame(pixels, columns=[f"pixel{number}" for number in range(64)]).assign(label=np.arange(40) % 4)
     frame.to_csv(tmp_path / "images.csv", index=False)
@@ -63,36 +63,36 @@ def test_columns_of_pixels_need_to_be_told_what_they_are_divided_by(tmp_path: Pa
     [(key, message)] = table.scale_problems_in(folder, tokens=False)
     assert key == "divide_by"
     assert re.search(r"images\.csv: 64 .*`divide_by: 255`", message)
-    told = [replace(table, divide_by=1), replace(table, divide_by=255), replace(table, normalise="channel")]
-    assert [list(one.scale_problems_in(folder, tokens=False)) for one in told] == [[], [], []]
-    assert told[1].load(1, folder).rows(np.array([0]), np.arange(4)[None]).x.max() <= 1
+    scaled = [replace(table, divide_by=1), replace(table, divide_by=255), replace(table, normalise="channel")]
+    assert [list(one.scale_problems_in(folder, tokens=False)) for one in scaled] == [[], [], []]
+    assert scaled[1].load(1, folder).rows(np.array([0]), np.arange(4)[None]).x.max() <= 1
 
 
-def test_a_few_columns_of_whole_numbers_are_no_pixels(folder: str) -> None:
+def test_a_few_integer_columns_are_not_taken_for_pixels(folder: str) -> None:
     table = Table(path="t.csv", label="kind", features=("age", "stars"), clients=4)
     assert list(table.scale_problems_in(folder, tokens=False)) == []
 
 
-def test_text_is_numbered_in_its_order(folder: str) -> None:
+def test_text_labels_are_numbered_in_sorted_order(folder: str) -> None:
     data = Table(path="t.csv", label="kind", clients=4).load(1, folder)
     assert data.y[:4].tolist() == [1, 0, 2, 0]
     with pytest.raises(ScenarioError, match=r"task.loss: .* text"):
         as_numbers(data)
 
 
-def test_a_column_may_say_whose_each_row_is(folder: str) -> None:
+def test_a_client_column_assigns_the_rows(folder: str) -> None:
     data = Table(path="t.csv", label="price", client="town", features=("height", "age")).load(1, folder)
     assert (data.num_clients, data.input_shape) == (2, (2,))
     rows = data.rows(np.array([0]), np.arange(8)[None])
     assert set(rows.y[0].tolist()) <= set(ROWS["price"][ROWS["town"] == "Graz"])
 
 
-def test_numbers_that_say_whose_a_row_is_need_not_be_whole(tmp_path: Path) -> None:
+def test_client_ids_may_be_fractions(tmp_path: Path) -> None:
     ROWS.assign(dose=np.arange(20) % 2 / 2).to_csv(tmp_path / "t.csv", index=False)
     assert Table(path="t.csv", label="price", client="dose").load(1, str(tmp_path)).num_clients == 2
 
 
-def test_an_index_that_was_written_is_not_learnt_from(tmp_path: Path) -> None:
+def test_a_saved_index_is_not_a_feature(tmp_path: Path) -> None:
     ROWS.to_csv(tmp_path / "t.csv")
     table = Table(path="t.csv", label="price", clients=4)
     assert table.load(1, str(tmp_path)).x.shape == (20, 4)
@@ -100,7 +100,7 @@ def test_an_index_that_was_written_is_not_learnt_from(tmp_path: Path) -> None:
     assert replace(table, features=("Unnamed: 0",)).load(1, str(tmp_path)).x[:3].ravel().tolist() == [0, 1, 2]
 
 
-def test_the_test_part_is_drawn_by_the_seed(folder: str) -> None:
+def test_the_seed_determines_the_test_set(folder: str) -> None:
     table = Table(path="t.csv", label="price", clients=4)
     tests = [table.load(seed, folder).test for seed in (1, 1, 2)]
     parts = [sorted(test.y.tolist()) for test in tests if test is not None]
@@ -108,7 +108,7 @@ def test_the_test_part_is_drawn_by_the_seed(folder: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "told"),
+    ("options", "expected"),
     [
         ({"label": "prize"}, "label: {path} has no column 'prize'; did you mean 'price'?"),
         ({"label": "zzz"}, "it has age, height, town, smokes, kind, price, stars"),
@@ -117,20 +117,20 @@ def test_the_test_part_is_drawn_by_the_seed(folder: str) -> None:
         ({"path": "no.csv"}, "path: {folder}/no.csv does not exist"),
     ],
 )
-def test_what_is_not_there_is_reported(folder: str, options: dict[str, Any], told: str) -> None:
+def test_missing_files_and_columns_are_reported(folder: str, options: dict[str, Any], expected: str) -> None:
     given = {"path": "t.csv", "label": "price", "clients": 4} | options
     with pytest.raises(ScenarioError) as error:
         Table(**given).load(1, folder)
-    assert told.format(path=f"{folder}/t.csv", folder=folder) in str(error.value)
+    assert expected.format(path=f"{folder}/t.csv", folder=folder) in str(error.value)
 
 
 def test_missing_values_are_reported_by_column_and_line(tmp_path: Path) -> None:
     (tmp_path / "m.csv").write_text("a,b,y\n1,2,0.5\n3,,1.5\n5,6,\n")
-    for label, told in (("y", "data.label: the column 'y'"), ("a", "data.missing: the column 'b'")):
-        with pytest.raises(ScenarioError, match=rf"{told} .*\b1\b.*line"):
+    for label, expected in (("y", "data.label: the column 'y'"), ("a", "data.missing: the column 'b'")):
+        with pytest.raises(ScenarioError, match=rf"{expected} .*\b1\b.*line"):
             Table(path="m.csv", label=label, clients=1).load(1, str(tmp_path))
         ((key, message),) = Table(path="m.csv", label=label, clients=1).problems_in(str(tmp_path))
-        assert f"data.{key}: {message}".startswith(told)
+        assert f"data.{key}: {message}".startswith(expected)
 
 
 def test_options_that_exclude_each_other_are_reported() -> None:
@@ -171,7 +171,7 @@ def test_a_column_may_be_the_index_of_a_parquet_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             'a,b,y\n1,"1,501",0\n2,"2,502",1\n',
@@ -185,10 +185,10 @@ def test_a_column_may_be_the_index_of_a_parquet_file(tmp_path: Path) -> None:
     ],
     ids=["thousands", "percent", "two of a name", "blank lines", "broken lines", "empty"],
 )
-def test_what_would_be_misread_is_reported_with_its_line_in_the_file(text: str, told: str, tmp_path: Path) -> None:
+def test_unreadable_cells_are_reported_with_their_line(text: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
     ((key, message),) = Table(path="t.csv", label="y", clients=1).problems_in(str(tmp_path))
-    assert re.match(told, f"{key}: {message}"), message
+    assert re.match(expected, f"{key}: {message}"), message
 
 
 def test_text_of_other_kinds_is_left_out_with_the_reason(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ X = np.arange(60, dtype=np.float64).reshape(30, 2)
 NUMBERS = np.linspace(-1.5, 2.25, 30)
 
 
-def dealt(y: Any, partition: Any = None, **arrays: Any) -> Partitioned:
+def load_targets(y: Any, partition: Any = None, **arrays: Any) -> Partitioned:
     given = {"x": X, "y": np.asarray(y), **arrays}
     partition = partition or Iid()
     return partition_arrays(given, "here", clients=3, partition=partition, test_fraction=0.2, divisor=1.0, seed=5)
@@ -40,8 +40,8 @@ def dealt(y: Any, partition: Any = None, **arrays: Any) -> Partitioned:
         (NUMBERS.reshape(30, 1, 1) * np.ones((2, 3)), Targets((2, 3), 0)),
     ],
 )
-def test_what_targets_are_is_reported_from_their_values(y: Any, targets: Targets) -> None:
-    data = dealt(y)
+def test_the_kind_of_target_is_inferred_from_the_values(y: Any, targets: Targets) -> None:
+    data = load_targets(y)
     assert Targets.of(data) == targets
     assert data.y.dtype == (np.float32 if targets.numbers else np.int64)
     rows = data.rows(np.array([0, 2]), np.array([[0, 1, 2], [2, 1, 0]]))
@@ -51,8 +51,8 @@ def test_what_targets_are_is_reported_from_their_values(y: Any, targets: Targets
     assert len(data.test) + data.num_examples.sum() == 30
 
 
-def test_numbers_stay_with_their_examples() -> None:
-    data = dealt(NUMBERS)
+def test_regression_targets_stay_with_their_examples() -> None:
+    data = load_targets(NUMBERS)
     assert data.test is not None
     for client in range(3):
         rows = data.rows(np.array([client]), np.arange(data.num_examples[client])[None])
@@ -60,57 +60,59 @@ def test_numbers_stay_with_their_examples() -> None:
     np.testing.assert_array_equal(data.test.y, NUMBERS.astype(np.float32)[(data.test.x[:, 0] / 2).astype(int)])
 
 
-def test_one_number_that_is_not_whole_makes_all_of_them_numbers_also_in_the_test_part() -> None:
+def test_a_fractional_test_target_implies_regression() -> None:
     labels = (np.arange(30) % 3).astype(float)
-    data = dealt(labels, x_test=X[:4], y_test=np.array([0.0, 1.0, 2.0, 0.5]))
+    data = load_targets(labels, x_test=X[:4], y_test=np.array([0.0, 1.0, 2.0, 0.5]))
     assert Targets.of(data).numbers
     assert data.test is not None
     assert data.test.y.tolist() == [0.0, 1.0, 2.0, 0.5]
 
 
-def test_labels_learnt_as_numbers_are_what_they_stood_for() -> None:
+def test_conversion_to_regression_restores_the_original_labels() -> None:
     y = np.arange(30) % 4 * 10 - 20
-    data = as_numbers(dealt(y))
+    data = as_numbers(load_targets(y))
     assert data.test is not None
     assert sorted(np.concatenate([data.y[data.order], data.test.y])) == sorted(y)
     assert (data.num_classes, data.y.dtype) == (0, np.float32)
     assert as_numbers(data) is data
-    assert np.array_equal(as_numbers(dealt(np.arange(150).reshape(30, 5) % 2)).y, np.arange(150).reshape(30, 5) % 2)
+    assert np.array_equal(
+        as_numbers(load_targets(np.arange(150).reshape(30, 5) % 2)).y, np.arange(150).reshape(30, 5) % 2
+    )
 
 
-def test_numbers_beyond_0_and_1_answer_no_question() -> None:
-    require_binary_targets(dealt(np.linspace(0, 1, 30)))
-    require_binary_targets(dealt(np.arange(30) % 2 + 1))  # two labels
+def test_binary_targets_must_be_between_0_and_1() -> None:
+    require_binary_targets(load_targets(np.linspace(0, 1, 30)))
+    require_binary_targets(load_targets(np.arange(30) % 2 + 1))  # two labels
     with pytest.raises(ScenarioError, match=r"task.loss: .* a target is"):
-        require_binary_targets(dealt(NUMBERS))
+        require_binary_targets(load_targets(NUMBERS))
 
 
 @pytest.mark.parametrize("kind", sorted(catalogue()))
-def test_partitions_by_label_are_rejected_where_there_are_none(kind: str) -> None:
-    if kind == "natural":  # goes by a column
+def test_label_partitions_are_rejected_without_class_labels(kind: str) -> None:
+    if kind == "natural":  # It uses a column of client ids, not the labels.
         return
     keys = {"dirichlet": {"alpha": 1.0}, "label_shares": {"alpha": 1.0}, "two_tier": {"alpha": 1.0}}
     keys |= {other: {"share": 0.5} for other in ("similarity", "label_swap", "fraction")}
     choices: dict[str, Any] = {kind: catalogue()[kind](**keys.get(kind, {}))}
-    for y, told in ((NUMBERS, "the targets are numbers"), (np.arange(60).reshape(30, 2), "rows of classes")):
+    for y, expected in ((NUMBERS, "numbers"), (np.arange(60).reshape(30, 2), "classes")):
         if choices[kind].by_label:
-            with pytest.raises(ScenarioError, match=f"data.partition.kind: {kind} .*{told}"):
-                dealt(y, choices[kind])
+            with pytest.raises(ScenarioError, match=f"data.partition.kind: {kind} .*{expected}"):
+                load_targets(y, choices[kind])
         else:
-            assert dealt(y, choices[kind]).num_examples.sum() == (12 if kind == "fraction" else 24)
+            assert load_targets(y, choices[kind]).num_examples.sum() == (12 if kind == "fraction" else 24)
 
 
-def test_whole_numbers_of_64_bits_stay_whole_as_tokens() -> None:
+def test_int64_features_are_kept_as_token_ids() -> None:
     tokens = np.arange(120).reshape(30, 4)
     data = partition_arrays(
         {"x": tokens, "y": NUMBERS}, "here", clients=3, partition=Iid(), test_fraction=0.2, divisor=1.0, seed=5
     )
     assert Targets.of(data).integers
     assert data.rows(np.array([0]), np.array([[0, 1]])).x.dtype == np.int64
-    assert dealt(NUMBERS).rows(np.array([0]), np.array([[0, 1]])).x.dtype == np.float32
+    assert load_targets(NUMBERS).rows(np.array([0]), np.array([[0, 1]])).x.dtype == np.float32
 
 
-def test_whole_numbers_that_are_divided_are_features_like_any_other() -> None:
+def test_divided_integers_are_float_features() -> None:
     pixels = np.arange(60).reshape(30, 2)
     data = partition_arrays(
         {"x": pixels, "y": NUMBERS}, "here", clients=3, partition=Iid(), test_fraction=0.2, divisor=4.0, seed=5

@@ -50,7 +50,7 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "options", "told"),
+    ("content", "options", "expected"),
     [
         ("abc" * 5, {"clients": 5}, "data.window: client 0 has 3 tokens"),
         ("abc" * 20, {"clients": 4, "test_fraction": 0.05}, "data.test_fraction: .* 8 tokens"),
@@ -66,13 +66,13 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
         (np.array([3, -1]), {"clients": 1, "path": "ids.npy"}, "data.path: .* is -1"),
     ],
 )
-def test_what_cannot_be_cut_is_reported(tmp_path: Path, content: Any, options: dict[str, Any], told: str) -> None:
+def test_unusable_texts_are_rejected(tmp_path: Path, content: Any, options: dict[str, Any], expected: str) -> None:
     path = tmp_path / options.get("path", "t.txt")
     if isinstance(content, np.ndarray):
         np.save(path, content)
     else:
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
-    with pytest.raises(ScenarioError, match=told):
+    with pytest.raises(ScenarioError, match=expected):
         Text(**({"path": "t.txt", "window": 8} | options)).load(0, str(tmp_path))
 
 

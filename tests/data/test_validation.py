@@ -13,7 +13,7 @@ from fedsim.data.synthetic import Synthetic, SyntheticData
 from fedsim.scenario import from_dict
 
 
-def test_each_client_keeps_the_rest_and_nobody_trains_on_what_is_held_out() -> None:
+def test_the_validation_set_is_removed_from_the_training_data() -> None:
     whole = Digits(clients=7).load(seed=1)
     part = use_validation_set(whole, 0.25, seed=1)
     assert (part.num_examples == whole.num_examples - whole.num_examples // 4).all()
@@ -27,7 +27,7 @@ def test_each_client_keeps_the_rest_and_nobody_trains_on_what_is_held_out() -> N
 
 
 @pytest.mark.parametrize("own", [None, 0.3])
-def test_clients_are_judged_on_their_own_share_of_what_is_held_out(own: float | None) -> None:
+def test_clients_are_evaluated_on_their_own_validation_examples(own: float | None) -> None:
     whole = Digits(clients=7, test_per_client=own).load(seed=1)
     part = use_validation_set(whole, 0.25, seed=1)
     assert part.own_test is not None
@@ -48,9 +48,9 @@ def test_windows_that_overlap_share_no_targets_with_those_held_out(stride: int, 
 
 
 def test_examples_made_on_demand_are_held_out_like_those_in_memory() -> None:
-    law = Synthetic(clients=5, examples=9, dimension=3)
-    made = SyntheticData(law, 1, np.full(5, 9), None)
-    held = law.load(1)
+    config = Synthetic(clients=5, examples=9, dimension=3)
+    made = SyntheticData(config, 1, np.full(5, 9), None)
+    held = config.load(1)
     found, wanted = use_validation_set(made, 0.4, 1), use_validation_set(held, 0.4, 1)
     assert found.test is not None
     assert wanted.test is not None
@@ -58,12 +58,12 @@ def test_examples_made_on_demand_are_held_out_like_those_in_memory() -> None:
     assert (found.x[found.order] == wanted.x[wanted.order]).all()
 
 
-def test_a_share_that_holds_out_nothing_is_rejected() -> None:
+def test_an_empty_validation_set_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="empty validation set"):
         use_validation_set(Digits(clients=30).load(seed=1), 0.01, seed=1)
 
 
-def test_there_must_be_examples_to_hold_out() -> None:
+def test_validation_is_rejected_for_the_quadratic_dataset() -> None:
     toy = {"dataset": "quadratic", "centers": [[0.0], [2.0]]}
     with pytest.raises(ScenarioError, match=r"validation: .*quadratic"):
         from_dict({"name": "q", "rounds": 1, "data": toy, "model": {"name": "point"}, "validation": 0.2})

@@ -28,22 +28,22 @@ Ints = npt.NDArray[np.int64]
 
 
 def authors_partition(labels: Ints, shares: npt.NDArray[np.float64], order: Ints) -> list[Ints]:
-    """Deal as the code of Wang and Ji (ICLR 2024) does, client by client and label by label."""
+    """Partition as the code of Wang and Ji (ICLR 2024) does, client by client and label by label."""
     per_label = [order[labels[order] == label] for label in range(shares.shape[1])]
     total, start = shares.sum(axis=0), [0] * shares.shape[1]
-    dealt = []
+    parts = []
     for client in range(len(shares)):
         own = []
         for label, indices in enumerate(per_label):
             end = int(np.round(len(indices) * np.sum(shares[: client + 1, label]) / total[label]))
             own.append(indices[start[label] : end])
             start[label] = end
-        dealt.append(np.concatenate(own))
-    return dealt
+        parts.append(np.concatenate(own))
+    return parts
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_label_shares_has_the_sizes_of_its_authors(seed: int) -> None:
+def test_label_shares_gives_the_client_sizes_of_the_paper(seed: int) -> None:
     sizes = np.bincount(LabelShares(alpha=0.1).owners(CIFAR, 250, seed), minlength=250)
     assert sizes.sum() == 50_000
     assert sizes.min() >= 128  # no client under a batch
@@ -51,23 +51,23 @@ def test_label_shares_has_the_sizes_of_its_authors(seed: int) -> None:
     assert np.bincount(Dirichlet(alpha=0.1).owners(CIFAR, 250, seed)).max() > 900
 
 
-def test_label_shares_deals_and_has_the_probabilities_of_its_authors() -> None:
+def test_label_shares_and_probabilities_equal_the_reference_code() -> None:
     labels = np.random.default_rng(1).integers(0, 10, 4000)
     clients, seed = 50, 7
     shares = stream(seed, "partition.label_shares").dirichlet(np.full(10, 0.1), clients)
-    dealt = authors_partition(labels, shares, sort_by_label(labels, seed))
+    parts = authors_partition(labels, shares, sort_by_label(labels, seed))
     owners = LabelShares(alpha=0.1).owners(labels, clients, seed)
-    assert [np.flatnonzero(owners == client).tolist() for client in range(clients)] == [sorted(own) for own in dealt]
+    assert [np.flatnonzero(owners == client).tolist() for client in range(clients)] == [sorted(own) for own in parts]
 
-    counts = np.stack([np.bincount(labels[own], minlength=10) for own in dealt])
-    law = LabelDirichlet(alpha=0.1, mean=0.1, min=0.02)
-    luck = stream(seed, "participation.law").dirichlet(np.full(10, 0.1))
-    theirs = [max(0.02, float(np.sum(own / own.sum() * luck)) * 0.1 * 10) for own in counts]
-    ours = law.draw(World(seed, clients, lambda: counts))
+    counts = np.stack([np.bincount(labels[own], minlength=10) for own in parts])
+    distribution = LabelDirichlet(alpha=0.1, mean=0.1, min=0.02)
+    label_weights = stream(seed, "participation.law").dirichlet(np.full(10, 0.1))
+    theirs = [max(0.02, float(np.sum(own / own.sum() * label_weights)) * 0.1 * 10) for own in counts]
+    ours = distribution.draw(World(seed, clients, lambda: counts))
     np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-12)
 
 
-def test_a_label_of_which_nobody_drew_a_share_is_cut_evenly() -> None:
+def test_a_label_with_zero_shares_is_divided_evenly() -> None:
     owners = divide_by_shares(np.zeros(4, np.int64), np.zeros((2, 1)), np.arange(4))
     assert owners.tolist() == [0, 0, 1, 1]
 
@@ -81,7 +81,7 @@ def test_similarity_gives_equal_sizes_and_sorts_the_rest(share: float, clients: 
         assert owners.tolist() == np.repeat(np.arange(10), 500).tolist()
 
 
-def test_similarity_deals_its_share_at_random() -> None:
+def test_similarity_assigns_its_share_at_random() -> None:
     owners = Similarity(share=0.3).owners(CIFAR, 10, seed=1)
     shares = np.stack([np.bincount(CIFAR[owners == client], minlength=10) / 5000 for client in range(10)])
     np.testing.assert_allclose(shares, 0.03 + 0.7 * np.eye(10), atol=0.03)  # blocks shift a little
@@ -111,18 +111,18 @@ def test_label_swap_exchanges_two_labels_at_a_share_of_the_clients(of: Dealing) 
     np.testing.assert_array_equal(labels, before)
 
 
-def test_label_swap_takes_the_pair_and_the_clients_that_are_said() -> None:
+def test_label_swap_uses_the_given_labels_and_clients() -> None:
     labels = np.tile(np.arange(4), 8)
     swap = LabelSwap(share=0.5, labels=(1, 3), who="first")
     owners = swap.owners(labels, 4, seed=1)
     seen = swap.relabelled(labels, owners, 4, seed=1)
     expected = np.where(owners < 2, np.array([0, 3, 2, 1])[labels], labels)
     np.testing.assert_array_equal(seen, expected)
-    with pytest.raises(ScenarioError, match=r"label 4 does not exist \(0 to 3\)"):
+    with pytest.raises(ScenarioError, match=r"data\.partition\.labels: .*\b4\b.*\b3\b"):
         LabelSwap(share=0.5, labels=(1, 4)).relabelled(labels, owners, 4, seed=1)
 
 
-def test_fraction_deals_a_share_and_nobody_has_the_rest() -> None:
+def test_fraction_assigns_a_share_and_leaves_out_the_rest() -> None:
     part = Fraction(share=0.2, of=LabelSwap(share=1.0))
     owners = part.owners(CIFAR, 24, seed=1)
     assert (owners != NOBODY).sum() == 10_000
@@ -134,7 +134,7 @@ def test_fraction_deals_a_share_and_nobody_has_the_rest() -> None:
     np.testing.assert_array_equal(other.relabelled(CIFAR, other.owners(CIFAR, 24, seed=1), 24, seed=1), seen)
 
 
-def test_what_a_fraction_leaves_out_is_not_tested_on() -> None:
+def test_examples_that_fraction_leaves_out_are_not_test_examples() -> None:
     whole = Digits(clients=10).load(1)
     part = Digits(clients=10, partition=Fraction(share=0.5), test_per_client=0.2).load(1)
     assert part.test is not None
@@ -144,7 +144,7 @@ def test_what_a_fraction_leaves_out_is_not_tested_on() -> None:
     assert part.num_examples.sum() + part.own_test.num_examples.sum() == round(0.5 * whole.num_examples.sum())
 
 
-def test_what_clients_hold_out_has_the_labels_that_they_see_and_the_test_set_has_not() -> None:
+def test_labels_are_swapped_in_local_test_sets_only() -> None:
     plain = Digits(clients=4, test_per_client=0.25)
     swapped = Digits(clients=4, test_per_client=0.25, partition=LabelSwap(share=0.5, labels=(0, 1), who="first"))
     one, other = plain.load(1), swapped.load(1)
@@ -182,30 +182,30 @@ strategy: {{name: fedavg}}
 """
 
 
-def written(folder: Path, partition: str) -> str:
+def write_scenario(folder: Path, partition: str) -> str:
     file = folder / "w.yaml"
     file.write_text(SCENARIO.format(partition=partition))
     return str(file)
 
 
 @pytest.mark.parametrize(
-    ("partition", "told"),
+    ("partition", "pattern"),
     [
         ("{kind: label_share, alpha: 1}", "did you mean 'label_shares'"),
         ("{kind: label_shares, alfa: 1}", "did you mean '?alpha"),
         ("{kind: similarity, share: 1.5}", "data.partition.share"),
-        ("{kind: label_swap, share: 0.5, labels: [2, 2]}", "give two different labels"),
+        ("{kind: label_swap, share: 0.5, labels: [2, 2]}", "data.partition.labels"),
         ("{kind: label_swap, share: 0.5, of: {kind: natural}}", "data.partition.of.kind"),
         ("{kind: fraction, share: 0}", "data.partition.share"),
         ("{kind: fraction, share: 0.5, of: {kind: dirichlet}}", "data.partition.of.alpha"),
     ],
 )
-def test_wrong_partitions_are_reported_at_their_key(tmp_path: Path, partition: str, told: str) -> None:
-    with pytest.raises(ScenarioError, match=told):
-        load(written(tmp_path, partition))
+def test_wrong_partitions_are_reported_at_their_key(tmp_path: Path, partition: str, pattern: str) -> None:
+    with pytest.raises(ScenarioError, match=pattern):
+        load(write_scenario(tmp_path, partition))
 
 
 def test_partitions_nest_in_a_scenario(tmp_path: Path) -> None:
     inner = "{kind: label_swap, share: 0.5, of: {kind: similarity, share: 0.3}}"
-    found = load(written(tmp_path, f"{{kind: fraction, share: 0.5, of: {inner}}}"))
+    found = load(write_scenario(tmp_path, f"{{kind: fraction, share: 0.5, of: {inner}}}"))
     assert found.data.load(1).num_examples.sum() == 719

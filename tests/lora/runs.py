@@ -15,18 +15,18 @@ from tests.lora.modules import OneLayer
 
 MODULES = Path(__file__).with_name("modules.py")
 METHODS = ("fedit", "ffa", "rolora", "fedex", "fedsa")
-LAYOUTS = ("linear", "conv1d")
+LAYOUTS = ("conv1d", pytest.param("linear", marks=pytest.mark.full))
 A, B = "layer.lora_A.default.weight", "layer.lora_B.default.weight"
 
 
-def further(*cases):
+def full_only(*cases):
     """Mark cases that only the full test run includes."""
     return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.full) for case in cases]
 
 
-def in_the_gate(*methods):
-    """Return all methods as test cases. The others than `methods` are further cases."""
-    return [*methods, *further(*(method for method in METHODS if method not in methods))]
+def all_methods(*methods):
+    """Return all LoRA methods as test cases. Those not in `methods` run only in the full test run."""
+    return [*methods, *full_only(*(method for method in METHODS if method not in methods))]
 
 
 def run(scenario, **overrides):

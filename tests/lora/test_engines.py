@@ -7,7 +7,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.strategies import catalogue
 from fedsim.strategies.corrections import catalogue as corrections
-from tests.lora.runs import METHODS, digits, further, in_the_gate, run, table, tensors
+from tests.lora.runs import METHODS, digits, full_only, all_methods, run, table, tensors
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ def assert_same_results(found, expected):
     assert table(found)[columns].equals(table(expected)[columns])
 
 
-@pytest.mark.parametrize("method", in_the_gate("rolora", "fedex", "fedsa"))
+@pytest.mark.parametrize("method", all_methods("fedex", "fedsa"))
 def test_a_resumed_run_is_bitwise_identical(method):
     scenario = digits(method, **STALE, checkpoint={"every": 3})
     resumed = fedsim.resume(run(scenario, rounds=3).folder, rounds=6)
@@ -43,15 +43,15 @@ def test_one_cluster_gives_the_same_results_through_flower_messages():
     assert table(found)["bytes_down"].equals(table(expected)["bytes_down"])
 
 
-@pytest.mark.parametrize("method", ["rolora", *further("fedex")])
+@pytest.mark.parametrize("method", ["rolora", *full_only("fedex")])
 def test_batched_clients_agree_with_sequential_ones(method):
     batched, alone = (tensors(run(digits(method), client__lane=lane)) for lane in (4, 1))
     for name, value in alone.items():
         np.testing.assert_allclose(batched[name], value, atol=1e-5)
 
 
-@pytest.mark.parametrize("buffers", ["local", *further("average", "frozen")])
-def test_the_base_moves_under_every_treatment_of_buffers(buffers):
+@pytest.mark.parametrize("buffers", ["local", *full_only("average", "frozen")])
+def test_fedex_updates_the_base_in_every_buffer_mode(buffers):
     """The clients must train on the moved base, and averaging the other buffers must not overwrite it."""
     runs = [run(digits(method, True, buffers, participation={"kind": "full"})) for method in ("fedit", "fedex")]
     fedit, fedex = map(table, runs)

@@ -8,7 +8,7 @@ from numpy.testing import assert_allclose
 
 from fedsim.engine.experiment import build
 from fedsim.scenario import from_dict
-from tests.lora.runs import LAYOUTS, A, B, further, in_the_gate, one_layer, run, table, tensors, weight
+from tests.lora.runs import LAYOUTS, A, B, full_only, all_methods, one_layer, run, table, tensors, weight
 
 pytestmark = pytest.mark.slow
 
@@ -90,7 +90,7 @@ def strategy_of(beta, server_lr=1.0):
     ("layout", "beta", "server_lr", "decay"),
     [
         ("conv1d", 0.6, 0.7, 0.8),
-        *further(("linear", None, 1.0, 1.0), ("conv1d", 0.0, 0.7, 1.0), ("linear", 1.0, 1.0, 1.0)),
+        *full_only(("linear", None, 1.0, 1.0), ("conv1d", 0.0, 0.7, 1.0), ("linear", 1.0, 1.0, 1.0)),
     ],
 )
 def test_a_run_equals_the_reference(method, layout, beta, server_lr, decay):
@@ -111,7 +111,7 @@ def test_a_run_equals_the_reference(method, layout, beta, server_lr, decay):
     assert beta is None or table(done)["memory_drift"].max() < 1e-7
 
 
-@pytest.mark.parametrize("method", ["fedit", *further("ffa", "rolora", "fedex")])
+@pytest.mark.parametrize("method", ["fedit", *full_only("ffa", "rolora", "fedex")])
 def test_the_probe_equals_the_enumeration_of_all_cohorts(method):
     participation = {"kind": "bernoulli", "probabilities": P.tolist()}
     probe = {"every": 4, "draws": 400, "betas": [0.6]}
@@ -164,7 +164,7 @@ def test_rolora_sends_one_factor_per_round(uplink):
     ],
     ids=["server optimizer", "rounded memories", "correction", "compression", "noise"],
 )
-def test_nothing_moves_the_paused_factor(sections):
+def test_the_paused_factor_does_not_change(sections):
     runs = [
         run(scenario_of("rolora", **sections), rounds=rounds, participation={"kind": "full"}) for rounds in (2, 3, 4)
     ]
@@ -176,7 +176,7 @@ def test_nothing_moves_the_paused_factor(sections):
     assert (table(runs[2]).filter(like="_drift") < 1e-7).all(axis=None)
 
 
-@pytest.mark.parametrize("name", ["mimic", *further("fedvarp", "mifa", "fedar")])
+@pytest.mark.parametrize("name", ["mimic", *full_only("fedvarp", "mifa", "fedar")])
 def test_rolora_with_memories_is_fedavg_under_full_participation(name):
     scenario = scenario_of("rolora", participation={"kind": "full"})
     expected = weight(scenario, tensors(run(scenario)))
@@ -201,7 +201,7 @@ def test_fedex_is_fedit_with_one_client(layout):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("method", in_the_gate("fedex"))
+@pytest.mark.parametrize("method", all_methods("fedex"))
 def test_round_0_is_the_base_model(method, layout):
     losses = []
     run(scenario_of(method, layout, rounds=1), callbacks=lambda round, metrics: losses.append(metrics["test_loss"]))

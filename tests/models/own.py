@@ -13,7 +13,7 @@ from fedsim.models.config import OwnModule
 
 
 class Net(nn.Module):
-    """Batch normalisation and dropout, as anybody writes them."""
+    """A typical user's module with batch normalization and dropout."""
 
     def __init__(self, features: int, hidden: int, classes: int, dropout: float) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Net(nn.Module):
 
 @dataclass(frozen=True, kw_only=True)
 class Normalised(OwnModule):
-    """A net with batch normalisation and dropout."""
+    """The config of a network with batch normalization and dropout."""
 
     name: Literal["normalised"] = "normalised"
     hidden: int = 12
@@ -41,7 +41,7 @@ class Normalised(OwnModule):
 
 
 class Adapted(nn.Module):
-    """A base that stands still, with an adapter of low rank beside it (LoRA: Hu et al. 2022)."""
+    """A frozen linear layer with a low-rank adapter (LoRA; Hu et al. 2022)."""
 
     def __init__(self, features: int, classes: int, rank: int) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ class Adapted(nn.Module):
 
 @dataclass(frozen=True, kw_only=True)
 class LowRank(OwnModule):
-    """Only the adapter trains."""
+    """The config of a frozen linear layer whose low-rank adapter is trained."""
 
     name: Literal["low-rank"] = "low-rank"
     rank: int = 2
@@ -69,7 +69,7 @@ class LowRank(OwnModule):
 
 @dataclass(frozen=True, kw_only=True)
 class Layers(OwnModule):
-    """Any layers that are given by word."""
+    """The config of an MLP whose activation is selected by name in `which`."""
 
     name: Literal["layers"] = "layers"
     which: str = "relu"

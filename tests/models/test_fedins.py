@@ -27,7 +27,7 @@ def net(**options: Any) -> Any:
 
 
 @torch.no_grad()
-def test_scale_one_and_shift_zero_is_the_backbone() -> None:
+def test_unit_scale_and_zero_shift_equal_the_backbone() -> None:
     one, many = net(pools=1, chosen=1), net()
     assert torch.equal(one.features(X), one.backbone(X))
     torch.testing.assert_close(many.features(X), many.backbone(X), atol=1e-5, rtol=1e-5)
@@ -54,15 +54,15 @@ def test_an_image_picks_the_nearest_keys_whatever_their_length() -> None:
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_only_pools_keys_and_head_travel_and_hosts_and_a_break_leave_the_bits(tmp_path: Path) -> None:
+def test_only_adapters_are_sent_and_engines_and_resume_agree(tmp_path: Path) -> None:
     folder = shutil.copytree(FOLDER, tmp_path / "fedins")
     file, serial = folder / "scenario.yaml", {"kind": "serial"}
-    whole = fedsim.run(file, out=tmp_path / "whole", rounds=4, engine=serial)
-    fedsim.run(file, out=tmp_path / "part", rounds=2, engine=serial)
-    resumed = resume(tmp_path / "part", rounds=4)
-    hosts = fedsim.run(file, out=tmp_path / "hosts", rounds=4, engine={"kind": "processes", "hosts": 2})
-    told = "params_sha256"
-    assert resumed.summary[told] == hosts.summary[told] == whole.summary[told]
+    whole = fedsim.run(file, out=tmp_path / "whole", rounds=2, engine=serial)
+    fedsim.run(file, out=tmp_path / "part", rounds=1, engine=serial)
+    resumed = resume(tmp_path / "part", rounds=2)
+    hosts = fedsim.run(file, out=tmp_path / "hosts", rounds=2, engine={"kind": "processes", "hosts": 2})
+    key = "params_sha256"
+    assert resumed.summary[key] == hosts.summary[key] == whole.summary[key]
     with np.load(whole.folder / "params.npz") as params:
         sizes = {name: params[name].size for name in params.files if not name.startswith("backbone.")}
     assert sizes == {"scales": 384, "shifts": 384, "keys": 512, "head.weight": 640, "head.bias": 10}

@@ -86,7 +86,7 @@ def test_only_equal_tensors_are_shared():
     assert [float(one[-1]) for module in (first, similar, other) for one in module] == [1, 2, 3, 1, 2, 4, 5, 6, 3]
 
 
-def test_a_segment_ends_with_its_modules_and_stale_markers_are_removed(tmp_path, monkeypatch):
+def test_shared_memory_and_stale_markers_are_released(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     markers = tmp_path / f"fedsim-frozen-{os.getuid()}"
     markers.mkdir()

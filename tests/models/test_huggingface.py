@@ -164,13 +164,13 @@ def test_peft_alone_loads_the_adapter(models, rows, kind, columns, lora):
     ("kind", "columns", "options"),
     [
         ("bert", CLASSIFY, {}),
-        ("gpt2", ANSWER, {}),
+        pytest.param("gpt2", ANSWER, {}, marks=pytest.mark.full),
         ("gpt2", ANSWER, {"lora": {"method": "fedex"}}),
         ("gpt2", ANSWER, {"lora": {"train": ["lm_head"]}}),
     ],
     ids=["whole classifier", "whole language model", "fedex", "a head that is tied to the embedding"],
 )
-def test_transformers_alone_loads_a_model_whose_base_has_moved(models, rows, kind, columns, options):
+def test_transformers_alone_loads_the_merged_model(models, rows, kind, columns, options):
     run = fedsim.run(create_scenario(models(kind), columns, **options), out="run")
     merged = run.folder / "merged"
     model = load_base(merged, columns)
@@ -217,7 +217,10 @@ def test_only_the_head_trains(models, rows):
     assert_same_metrics(run.final, model, create_batch(models("bert"), CLASSIFY, rows[1]))
 
 
-@pytest.mark.parametrize(("kind", "options"), [("vit", {"lora": {"targets": "all-linear"}}), ("resnet", {})])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [("vit", {"lora": {"targets": "all-linear"}}), pytest.param("resnet", {}, marks=pytest.mark.full)],
+)
 def test_images_pass_through_the_models_own_processor(models, rows, kind, options):
     from peft import PeftModel
     from PIL import Image
@@ -274,22 +277,33 @@ def test_roberta_accepts_two_tokens_fewer_than_it_has_positions(models, rows):
         TextEncoder(model, 31)
 
 
-def test_engines_and_a_resume_give_identical_results(models, rows, two_hosts):
+def create_stale_scenario(models):
     scenario = create_scenario(models("gpt2", dropout=0.1), ANSWER, lora={"dropout": 0.1})
     scenario |= {"rounds": 3, "participation": {"kind": "bernoulli", "probabilities": 0.7}}
-    scenario |= {"strategy": {"name": "fedstale"}, "checkpoint": {"every": 1}}
+    return scenario | {"strategy": {"name": "fedstale"}, "checkpoint": {"every": 1}}
+
+
+def assert_equals_serial_run(run, scenario):
     serial = fedsim.run(scenario, out="serial", engine__nodes=2)
-    other = fedsim.run(scenario, out="other", engine=two_hosts | {"nodes": 2})
+    assert run.summary["params_sha256"] == serial.summary["params_sha256"]
+    assert run.final == serial.final
+    for name in ("adapter/adapter_model.safetensors", "adapter/adapter_config.json"):
+        assert run.summary["files"][name] == serial.summary["files"][name]
+
+
+def test_a_resumed_run_gives_identical_results(models, rows):
+    scenario = create_stale_scenario(models)
     fedsim.run(scenario, out="resumed", rounds=1, engine__nodes=2)
-    resumed = fedsim.resume("resumed", rounds=3)
-    for run in (other, resumed):
-        assert run.summary["params_sha256"] == serial.summary["params_sha256"]
-        assert run.final == serial.final
-        for name in ("adapter/adapter_model.safetensors", "adapter/adapter_config.json"):
-            assert run.summary["files"][name] == serial.summary["files"][name]
+    assert_equals_serial_run(fedsim.resume("resumed", rounds=3), scenario)
 
 
-def test_the_content_of_the_base_is_part_of_the_run(models, rows):
+@pytest.mark.full  # Each host takes seconds to import transformers.
+def test_hosts_give_identical_results(models, rows, two_hosts):
+    scenario = create_stale_scenario(models)
+    assert_equals_serial_run(fedsim.run(scenario, out="other", engine=two_hosts | {"nodes": 2}), scenario)
+
+
+def test_the_hash_covers_the_pretrained_files(models, rows):
     for name in ("one", "other"):
         shutil.copytree(models("bert"), name)
     one, other = (

@@ -60,11 +60,11 @@ def test_a_built_model_is_zero_until_parameters_are_loaded() -> None:
 @pytest.mark.parametrize(
     ("config", "shape", "message"),
     [
-        (LeNet(), (1, 8, 8), "lenet needs images of at least 12x12, the data has 8x8"),
-        (Cnn(), (3, 3, 8), "cnn needs images of at least 4x4, the data has 3x8"),
-        (Cnn(), (60,), r"cnn needs images \(channels, height, width\), got examples of shape \(60,\)"),
-        (ResNet18(), (28, 28), r"got examples of shape \(28, 28\)"),
-        (Point(init=(1.0, 2.0)), (3,), "the point has 2 coordinates"),
+        (LeNet(), (1, 8, 8), "model.name: lenet .*12x12.*8x8"),
+        (Cnn(), (3, 3, 8), "model.name: cnn .*4x4.*3x8"),
+        (Cnn(), (60,), r"model.name: cnn .*\(60,\)"),
+        (ResNet18(), (28, 28), r"model.name: .*\(28, 28\)"),
+        (Point(init=(1.0, 2.0)), (3,), r"model.init: .*\b2\b.*\(3,\)"),
     ],
     ids=["lenet", "cnn", "flat", "no channels", "point"],
 )
@@ -73,7 +73,7 @@ def test_a_shape_that_a_model_cannot_take_is_rejected(config: Model, shape: tupl
         build(config, shape, 10)
 
 
-def test_buffers_stand_behind_the_parameters_and_frozen_ones_are_no_part_of_the_model() -> None:
+def test_buffers_follow_parameters_unless_frozen() -> None:
     module = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
     found = build_layout(module)
     assert (found.size, found.total, found.nbytes) == (2 * 3 + 3 + 6, 15 + 3 + 3 + 1, 4 * 15 + 4 * 6 + 8)
@@ -90,7 +90,7 @@ def test_pooling_with_channels_last_equals_the_usual_relu_and_pooling() -> None:
     assert torch.equal(gradient, torch.autograd.grad(usual.square().sum(), images)[0])
 
 
-def test_every_model_is_listed_by_its_own_word_with_a_line_about_it() -> None:
+def test_every_model_is_listed_by_name_and_has_a_docstring() -> None:
     for word, config in catalogue().items():
         assert config.__dataclass_fields__["name"].default == word
         assert config.__doc__ is not None
@@ -108,7 +108,7 @@ def test_every_model_is_listed_by_its_own_word_with_a_line_about_it() -> None:
     ],
     ids=str,
 )
-def test_an_option_that_makes_no_model_is_named(config: Cnn | ResNet18 | Point, key: str) -> None:
+def test_invalid_options_are_reported_at_their_key(config: Cnn | ResNet18 | Point, key: str) -> None:
     assert [found for found, _ in config.problems()] == [key]
 
 

@@ -51,7 +51,7 @@ def test_no_output_depends_on_a_later_token(config: SequenceModel) -> None:
 
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
-def test_a_lane_equals_the_plain_loop(config: SequenceModel) -> None:
+def test_batched_training_equals_sequential_training(config: SequenceModel) -> None:
     data, work = rows_of_tokens(), LocalWork(batch_size=2, lr=0.1, lane=1, local_epochs=1)
     everyone = np.arange(3)
     assert_close(train(config, replace(work, lane=3), data, everyone), train(config, work, data, everyone))
@@ -68,7 +68,7 @@ def test_the_gates_are_those_of_pytorch() -> None:
 
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
-def test_what_is_no_row_of_tokens_is_rejected(config: SequenceModel) -> None:
+def test_inputs_that_are_not_sequences_are_rejected(config: SequenceModel) -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*token"):
         build(config, (1, 8, 8), 10)
 

@@ -23,8 +23,8 @@ LARGE = Mlp(hidden=(300, 100))
 
 
 def tensors(config: Model, shape: tuple[int, ...] = (400,), seed: int = 1) -> dict[str, np.ndarray]:
-    made = build_layout(build(config, shape, 10))
-    return made.views(config.start(made, seed))
+    layout = build_layout(build(config, shape, 10))
+    return layout.views(config.start(layout, seed))
 
 
 def test_glorot_weights_are_uniform_with_the_variance_of_the_paper_and_biases_zero() -> None:
@@ -45,7 +45,7 @@ def test_glorot_counts_the_kernel_of_a_convolution() -> None:
     np.testing.assert_allclose(kernel.var(), 2 / (25 * 90), rtol=0.03)
 
 
-def test_the_torch_law_is_that_of_torchs_own_layers() -> None:
+def test_the_torch_scheme_matches_pytorch_defaults() -> None:
     ours = tensors(Mlp(hidden=(300, 100), init="torch"))
     torch.manual_seed(0)
     theirs = dict(nn.Sequential(nn.Linear(400, 300), nn.Linear(300, 100)).named_parameters())
@@ -57,76 +57,76 @@ def test_the_torch_law_is_that_of_torchs_own_layers() -> None:
             np.testing.assert_allclose(mine.std(), reference.std(), rtol=8 / sqrt(mine.size))
 
 
-@pytest.mark.parametrize(("law", "variance"), [("kaiming", 2.0), ("caffe_xavier", 1.0)])
-def test_laws_by_the_fan_in_have_their_variance_and_biases_zero(law: Any, variance: float) -> None:
-    dense = tensors(Mlp(hidden=(300, 100), init=law))
-    kernel = tensors(Cnn(channels=(40, 50), kernel=5, init=law), (3, 16, 16))["convolutions.1.weight"]
+@pytest.mark.parametrize(("scheme", "variance"), [("kaiming", 2.0), ("caffe_xavier", 1.0)])
+def test_fan_in_schemes_have_their_variance_and_zero_biases(scheme: Any, variance: float) -> None:
+    dense = tensors(Mlp(hidden=(300, 100), init=scheme))
+    kernel = tensors(Cnn(channels=(40, 50), kernel=5, init=scheme), (3, 16, 16))["convolutions.1.weight"]
     for values in (dense["layers.0.weight"], dense["layers.1.weight"], kernel):
         fan_in = values[0].size
         np.testing.assert_allclose(values.var(), variance / fan_in, rtol=8 / sqrt(values.size))
         assert abs(values.mean()) < 5 * sqrt(variance / fan_in / values.size)
-        if law == "caffe_xavier":
+        if scheme == "caffe_xavier":
             assert 0.99 * sqrt(3 / fan_in) < abs(values).max() <= sqrt(3 / fan_in)
-        else:  # a normal law has its fourth moment at 3
+        else:  # The kurtosis of a normal distribution is 3.
             np.testing.assert_allclose((values.astype(float) ** 4).mean() / values.var() ** 2, 3, rtol=0.1)
     assert not dense["layers.0.bias"].any()
 
 
-def test_kaiming_hidden_leaves_the_last_layer_to_pytorchs_law() -> None:
-    found, kaiming = (tensors(Mlp(hidden=(300, 100), init=law)) for law in ("kaiming_hidden", "kaiming"))
+def test_kaiming_hidden_uses_the_torch_scheme_for_the_last_layer() -> None:
+    found, kaiming = (tensors(Mlp(hidden=(300, 100), init=scheme)) for scheme in ("kaiming_hidden", "kaiming"))
     assert [name for name in found if (found[name] != kaiming[name]).any()] == ["layers.2.weight", "layers.2.bias"]
     assert 0.09 < abs(found["layers.2.weight"]).max() <= 0.1
     assert abs(found["layers.2.bias"]).max() <= 0.1
 
 
-def test_of_matrices_in_one_module_only_the_last_is_the_last_layer() -> None:
-    made = Layout(("w1", "w2"), ((30, 20), (5, 30)))
-    found, kaiming = (made.views(Linear(init=law).start(made, 1)) for law in ("kaiming_hidden", "kaiming"))
+def test_kaiming_hidden_treats_only_the_last_matrix_as_the_output() -> None:
+    layout = Layout(("w1", "w2"), ((30, 20), (5, 30)))
+    found, kaiming = (layout.views(Linear(init=scheme).start(layout, 1)) for scheme in ("kaiming_hidden", "kaiming"))
     assert [name for name in found if (found[name] != kaiming[name]).any()] == ["w2"]
 
 
-def test_a_law_draws_all_matrices_and_leaves_scales_as_they_are() -> None:
-    made = Layout(("w1", "scale", "rnn.weight_hh_l0", "rnn.bias_hh_l0"), ((30, 20), (3,), (60, 20), (60,)))
-    own = np.full(made.size, 0.25, np.float32)
-    for law in ("glorot", "torch", "kaiming", "caffe_xavier"):
-        found = made.views(Linear(init=law).start(made, 1, own=own))
+def test_schemes_draw_all_matrices_and_keep_scales() -> None:
+    layout = Layout(("w1", "scale", "rnn.weight_hh_l0", "rnn.bias_hh_l0"), ((30, 20), (3,), (60, 20), (60,)))
+    own = np.full(layout.size, 0.25, np.float32)
+    for scheme in ("glorot", "torch", "kaiming", "caffe_xavier"):
+        found = layout.views(Linear(init=scheme).start(layout, 1, own=own))
         assert found["w1"].std() > 0.1
         assert found["rnn.weight_hh_l0"].std() > 0.1
-        assert found["rnn.bias_hh_l0"].any() == (law == "torch")
+        assert found["rnn.bias_hh_l0"].any() == (scheme == "torch")
         assert (found["scale"] == 0.25).all()
 
 
 def test_glorot_is_also_called_xavier() -> None:
-    made = build_layout(build(Linear(), (9,), 4))
-    assert np.array_equal(Linear(init="xavier").start(made, 1), Linear().start(made, 1))
+    layout = build_layout(build(Linear(), (9,), 4))
+    assert np.array_equal(Linear(init="xavier").start(layout, 1), Linear().start(layout, 1))
 
 
 def test_normalization_starts_as_the_identity() -> None:
-    for law in ("glorot", "torch", "kaiming", "caffe_xavier"):
-        found = tensors(ResNet18(init=law), (1, 4, 4))
+    for scheme in ("glorot", "torch", "kaiming", "caffe_xavier"):
+        found = tensors(ResNet18(init=scheme), (1, 4, 4))
         assert (found["norm.weight"] == 1).all()
         assert not found["norm.bias"].any()
         assert (found["blocks.2.shortcut.1.weight"] == 1).all()
 
 
-def test_starting_parameters_are_a_function_of_seed_and_node() -> None:
-    made = build_layout(build(Linear(), (9,), 4))
-    first = Linear().start(made, 1, 5)
+def test_initial_parameters_depend_only_on_seed_and_node() -> None:
+    layout = build_layout(build(Linear(), (9,), 4))
+    first = Linear().start(layout, 1, 5)
     torch.manual_seed(99)
     np.random.default_rng().random()
-    assert np.array_equal(first, Linear().start(made, 1, 5))
+    assert np.array_equal(first, Linear().start(layout, 1, 5))
     assert first.dtype == np.float32
-    for other in (Linear().start(made, 2, 5), Linear().start(made, 1, 6), Linear().start(made, 1)):
+    for other in (Linear().start(layout, 2, 5), Linear().start(layout, 1, 6), Linear().start(layout, 1)):
         assert not np.array_equal(first, other)
 
 
-def test_a_point_starts_where_it_is_reported() -> None:
-    made = Layout(("point",), ((2,),))
-    assert Point(init=(4.0, -0.5)).start(made, 1).tolist() == [4.0, -0.5]
-    assert Point(init=((1.0, 2.0), (3.0, 4.0))).start(made, 1, 1).tolist() == [3.0, 4.0]
+def test_a_point_starts_at_init() -> None:
+    layout = Layout(("point",), ((2,),))
+    assert Point(init=(4.0, -0.5)).start(layout, 1).tolist() == [4.0, -0.5]
+    assert Point(init=((1.0, 2.0), (3.0, 4.0))).start(layout, 1, 1).tolist() == [3.0, 4.0]
 
 
-@pytest.mark.parametrize(("numbers", "message"), [((), "for gossip"), ((2,), "node 2 has no starting point")])
-def test_one_start_per_node_needs_a_node_that_is_listed(numbers: tuple[int, ...], message: str) -> None:
+@pytest.mark.parametrize(("numbers", "message"), [((), "for gossip"), ((2,), "model.init: node 2 ")])
+def test_per_node_init_requires_a_listed_node(numbers: tuple[int, ...], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         Point(init=((1.0,), (3.0,))).start(Layout(("point",), ((1,),)), 1, *numbers)

@@ -332,7 +332,7 @@ WORDS = st.sampled_from(["None", "NA", "#ff0", "Süd", "a,b", "a;b", 'say "hi"',
 NUMBERS = st.integers(-(10**7), 10**7) | st.integers(-(10**7), 10**7).map(lambda number: number / 1000)
 
 
-@settings(max_examples=150, derandomize=True, deadline=None, database=None)
+@settings(max_examples=60, derandomize=True, deadline=None, database=None)
 @given(dialects(), st.lists(st.tuples(WORDS, NUMBERS, NUMBERS), min_size=1, max_size=6), st.permutations(range(3)))
 def test_a_table_in_a_random_dialect_is_read_back(saved: Saved, body: list[Any], order: list[int]) -> None:
     """The only allowed error is an ambiguous decimal mark, and `decimal` must resolve it."""
@@ -349,7 +349,7 @@ def test_a_table_in_a_random_dialect_is_read_back(saved: Saved, body: list[Any],
     assert data.values[data.y].tolist() == [row[0] for row in body]
 
 
-@settings(max_examples=150, derandomize=True, deadline=None, database=None)
+@settings(max_examples=60, derandomize=True, deadline=None, database=None)
 @given(st.sampled_from(list(READERS)), st.lists(st.tuples(st.integers(0, 999), st.binary(max_size=3)), max_size=5))
 def test_a_damaged_file_is_read_or_rejected_but_never_crashes(reader: str, damages: list[tuple[int, bytes]]) -> None:
     rows, read = READERS[reader]

@@ -40,21 +40,19 @@ def regression(tmp_path: Path) -> dict[str, Any]:
     }
 
 
-def test_a_regression_on_a_table_ends_with_what_sklearn_says_of_its_parameters(
-    regression: dict[str, Any], tmp_path: Path
-) -> None:
+def test_regression_metrics_match_scikit_learn(regression: dict[str, Any], tmp_path: Path) -> None:
     run = fedsim.run(regression, out=tmp_path / "run")
-    told = last(tmp_path / "run")
+    final_row = last(tmp_path / "run")
     data = from_dict(regression).data.load(2, str(tmp_path))
     params = np.load(tmp_path / "run" / "params.npz")
     weight, bias = params["layers.0.weight"][0], params["layers.0.bias"][0]
     predicted = data.test.x.astype(np.float64) @ weight + bias
-    assert float(told["test_mse"]) == pytest.approx(mean_squared_error(data.test.y, predicted), rel=1e-4)
-    assert float(told["test_r2"]) == pytest.approx(r2_score(data.test.y, predicted), rel=1e-3)
-    assert run.final["test_r2"] == float(told["test_r2"])
+    assert float(final_row["test_mse"]) == pytest.approx(mean_squared_error(data.test.y, predicted), rel=1e-4)
+    assert float(final_row["test_r2"]) == pytest.approx(r2_score(data.test.y, predicted), rel=1e-3)
+    assert run.final["test_r2"] == float(final_row["test_r2"])
     train = data.rows(np.repeat(np.arange(8), 44), np.tile(np.arange(44), 8)[:, None])
     best = LinearRegression().fit(train.x[:, 0], train.y[:, 0])
-    assert float(told["test_mse"]) < 1.1 * mean_squared_error(data.test.y, best.predict(data.test.x))
+    assert float(final_row["test_mse"]) < 1.1 * mean_squared_error(data.test.y, best.predict(data.test.x))
 
 
 def test_a_regression_resumes_with_identical_results(regression: dict[str, Any], tmp_path: Path) -> None:
@@ -69,15 +67,18 @@ def test_a_regression_resumes_with_identical_results(regression: dict[str, Any],
 @pytest.mark.usefixtures("quick_studies")
 def test_a_comparison_takes_metrics_of_the_task(regression: dict[str, Any], tmp_path: Path) -> None:
     rules = [{"name": "fedavg"}, {"name": "mifa"}]
-    away = {"participation": {"kind": "bernoulli", "probabilities": 0.6}}
+    participation = {"participation": {"kind": "bernoulli", "probabilities": 0.6}}
     found = fedsim.compare(
-        regression | away | {"rounds": 4, "compare": rules}, seeds=2, out=tmp_path / "both", target="test_mse=4000"
+        regression | participation | {"rounds": 4, "compare": rules},
+        seeds=2,
+        out=tmp_path / "both",
+        target="test_mse=4000",
     )
     assert {"test_mse", "test_r2"} <= {name.removesuffix("_mean") for name in found.table.columns}
 
 
 @pytest.mark.parametrize("lane", [1, 3])
-def test_several_labels_at_once_are_learnt_by_bce(lane: int, tmp_path: Path) -> None:
+def test_bce_learns_multi_label_targets(lane: int, tmp_path: Path) -> None:
     stream = np.random.default_rng(3)
     x = stream.standard_normal((300, 6)).astype(np.float32)
     y = (x @ stream.standard_normal((6, 4)) > 0).astype(np.int64)
@@ -97,8 +98,14 @@ def test_several_labels_at_once_are_learnt_by_bce(lane: int, tmp_path: Path) -> 
     assert run.final["test_auroc"] > 0.9
 
 
-@pytest.mark.parametrize("model", [{"name": "embedding-gru", "hidden": 24}, {"name": "transformer-tiny", "width": 16}])
-def test_the_next_character_of_a_text_is_learnt(model: dict[str, Any], tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "model",
+    [
+        {"name": "embedding-gru", "hidden": 24},
+        pytest.param({"name": "transformer-tiny", "width": 16}, marks=pytest.mark.full),
+    ],
+)
+def test_sequence_models_learn_next_character_prediction(model: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "poem.txt").write_text(POEM)
     scenario = {
         "name": "poem",
@@ -118,7 +125,7 @@ def test_the_next_character_of_a_text_is_learnt(model: dict[str, Any], tmp_path:
     assert again.final["test_perplexity"] == pytest.approx(run.final["test_perplexity"], rel=1e-3)
 
 
-def test_hosts_learn_identical_results_of_a_regression(
+def test_regression_on_hosts_equals_the_serial_engine(
     regression: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     short = regression | {"rounds": 3}
@@ -128,7 +135,7 @@ def test_hosts_learn_identical_results_of_a_regression(
     assert last(tmp_path / "hosts")["test_r2"] == last(tmp_path / "serial")["test_r2"]
 
 
-def test_classes_of_a_file_may_be_learnt_as_numbers(tmp_path: Path) -> None:
+def test_integer_targets_can_be_used_for_regression(tmp_path: Path) -> None:
     x = np.random.default_rng(1).standard_normal((80, 2))
     np.savez(tmp_path / "d.npz", x=x, y=np.rint(10 * x[:, 0]) * 10)
     scenario = {
