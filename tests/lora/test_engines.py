@@ -7,7 +7,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.strategies import catalogue
 from fedsim.strategies.corrections import catalogue as corrections
-from tests.lora.runs import METHODS, digits, full_only, all_methods, run, table, tensors
+from tests.lora.runs import METHODS, all_methods, digits, full_only, run, table, tensors
 
 pytestmark = pytest.mark.slow
 

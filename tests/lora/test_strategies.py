@@ -8,7 +8,7 @@ from numpy.testing import assert_allclose
 
 from fedsim.engine.experiment import build
 from fedsim.scenario import from_dict
-from tests.lora.runs import LAYOUTS, A, B, full_only, all_methods, one_layer, run, table, tensors, weight
+from tests.lora.runs import LAYOUTS, A, B, all_methods, full_only, one_layer, run, table, tensors, weight
 
 pytestmark = pytest.mark.slow
 
