@@ -104,7 +104,7 @@ class Quadratic:
 
     @property
     def num_clients(self) -> int | None:
-        """The number of clients, which is the number of centers."""
+        """The number of clients, which equals the number of quadratic objectives in `centers`."""
         return len(self.centers)
 
     def problems(self) -> Iterator[tuple[str, str]]:

@@ -25,7 +25,7 @@ _BYTE_ORDER_MARKS = (  # The mark of UTF-32 LE starts with the mark of UTF-16 LE
 _UTF8_SEQUENCE = re.compile(rb"[\xc2\xc3][\x80-\xbf]|\xe2[\x80-\x82][\x80-\xbf]")
 """The UTF-8 bytes of an accented Latin letter or of punctuation. They hardly ever occur in cp1252 text."""
 _OTHER_SCRIPT = re.compile(rb"(?<![A-Za-z\x80-\xff])[\x80-\xff]{3,}+(?![A-Za-z])|(?:[\x82\x83][\x40-\xff]){2,}")
-"""A word without ASCII letters, or kana in Shift JIS."""
+"""The pattern of bytes that suggest a non-Latin encoding: a word without ASCII letters, or kana in Shift JIS."""
 _DAMAGED_FILE_ERRORS = (OSError, EOFError, ValueError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
 _SAMPLE_BYTES = 1 << 20
 

@@ -28,7 +28,7 @@ class TwoTier(Dealing):
 
     kind: Literal["two_tier"] = "two_tier"
     share: Annotated[float, Gt(0), Lt(1)] = 0.5
-    """The fraction of the clients in the fast tier. They have the lowest ids."""
+    """The fraction of the clients that count as fast. They have the lowest ids."""
     alpha: Annotated[float, Gt(0)]
     """The Dirichlet concentration among the clients of one tier (fast or slow): 0.1 gives most clients one or two
     labels, and 100 is close to IID."""

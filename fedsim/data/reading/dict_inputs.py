@@ -22,7 +22,7 @@ Part = tuple[Mapping[str, Any], Any]
 Convert = Callable[[Mapping[str, Any], Any], tuple[Any, Any]]
 
 LARGEST_EXACT = 2**24
-"""float32 holds every integer up to this size."""
+"""The limit up to which float32 represents every integer exactly."""
 
 
 def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields | None]:

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CLIENT = "client"
-"""The name of the array of client ids."""
+"""The key under which the array of client ids is stored beside `x` and `y`."""
 UNNAMED = "Unnamed: "
 """The prefix that pandas gives to a column without a name, which is usually an index saved by `to_csv`."""
 _FORMATTED = re.compile(r"[-+]?(\d{1,3}([.,'’ \u00a0\u202f]\d{3})+([.,]\d+)?|\d+,\d+)")
-"""A number with a thousands separator or a decimal comma: 1,501 or 1.501,50 or 0,5."""
+"""The pattern of a number with a thousands separator or a decimal comma, such as 1,501 or 1.501,50 or 0,5."""
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]* ?[%$€£]")
-"""A number with a unit: 12% or $5."""
+"""The pattern of a number with a percent or currency sign, such as 12% or $5."""
 _SAMPLE_ROWS = 1_000
 """The number of rows that are checked for numbers written as text."""
 

@@ -27,7 +27,7 @@ class Bce(ElementwiseLoss):
     stacked: ClassVar[bool] = True
 
     def entries(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each binary target."""
+        """Return the binary cross-entropy between each logit and its target."""
         from torch.nn.functional import binary_cross_entropy_with_logits
 
         return binary_cross_entropy_with_logits(output, y, reduction="none")

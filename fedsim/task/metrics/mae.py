@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class MeanAbsoluteError(MeanMetric):
-    """The mean of |output - y| over all elements of the targets."""
+    """Mean absolute error: the mean of |output - target| over all elements of the targets."""
 
     kind: Literal["mae"] = "mae"
     meaning: ClassVar[str] = "mean absolute error of the global model on the held-out split"

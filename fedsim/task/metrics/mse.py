@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class MeanSquaredError(MeanMetric):
-    """The mean of (output - y)^2 over all elements of the targets."""
+    """Mean squared error: the mean of (output - target)^2 over all elements of the targets."""
 
     kind: Literal["mse"] = "mse"
     meaning: ClassVar[str] = "mean squared error of the global model on the held-out split"

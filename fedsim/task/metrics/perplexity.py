@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Perplexity(TaskMetric):
-    """The exponential of the mean cross-entropy per token."""
+    """Perplexity: the exponential of the mean cross-entropy per token."""
 
     kind: Literal["perplexity"] = "perplexity"
     meaning: ClassVar[str] = "perplexity of the global model on the held-out split: exp of a token's mean cross-entropy"

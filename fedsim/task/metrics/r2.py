@@ -36,7 +36,7 @@ class R2(TaskMetric):
         return to_float_arrays(len(y), mean, (targets - mean).square().sum(0), (targets - predictions).square().sum(0))
 
     def add(self, one: Measured, other: Measured) -> Measured:
-        """Combine the statistics of two batches."""
+        """Combine the counts, means and sums of squares of two batches, without losing precision."""
         (n, mean, spread, error), (m, mean2, spread2, error2) = one, other
         difference = mean2 - mean
         return (
