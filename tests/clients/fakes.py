@@ -1,12 +1,14 @@
-"""Small data for tests of training."""
+"""Small datasets and helpers for the tests of local training."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
@@ -17,28 +19,35 @@ from fedsim.models import Model
 COUNTS = np.array([5, 12, 1, 9, 0, 20, 7])
 
 
+def full_except(cases: Iterable[Any], *gate: Any) -> list[Any]:
+    """Return the cases of a parametrized test, with all but those in `gate` marked `full`."""
+    cases = list(cases)
+    assert all(case in cases for case in gate)
+    return [case if case in gate else pytest.param(case, marks=pytest.mark.full) for case in cases]
+
+
 def ragged(shape: tuple[int, ...], counts: npt.NDArray[np.int64] = COUNTS, classes: int = 4) -> Partitioned:
     """Return random examples, `counts[i]` of them for client i."""
-    stream = np.random.default_rng(3)
+    generator = np.random.default_rng(3)
     total = int(counts.sum())
-    x = stream.standard_normal((total, *shape)).astype(np.float32)
-    y = stream.integers(0, classes, total)
+    x = generator.standard_normal((total, *shape)).astype(np.float32)
+    y = generator.integers(0, classes, total)
     offsets = np.concatenate([[0], np.cumsum(counts)])
-    order = stream.permutation(total)
+    order = generator.permutation(total)
     for array in (x, y, order, offsets):
         array.setflags(write=False)
     return Partitioned(x, y, order, offsets, classes, Examples(x[:5], y[:5]))
 
 
-def answering(data: Partitioned, y: npt.NDArray[Any], classes: int = 0) -> Partitioned:
-    """Return the same examples with other targets, one for each; `classes` 0 when they are numbers."""
+def with_targets(data: Partitioned, y: npt.NDArray[Any], classes: int = 0) -> Partitioned:
+    """Return the same examples with the targets `y`. `classes` is 0 for regression targets."""
     y.setflags(write=False)
     assert data.test is not None
     return replace(data, y=y, num_classes=classes, test=Examples(data.test.x, y[: len(data.test)]))
 
 
 def collect(trainer: Trainer, clients: npt.NDArray[np.int64], round: int = 2, **kwargs: Any) -> LaneResult:
-    """Train clients and join the results of their lanes."""
+    """Train clients and concatenate the results of their lanes."""
     params = kwargs.pop("params", None)
     params = trainer.create_initial_model() if params is None else params
     results = [
@@ -46,12 +55,12 @@ def collect(trainer: Trainer, clients: npt.NDArray[np.int64], round: int = 2, **
     ]
     fields = ("clients", "deltas", "losses", "steps", "examples")
     joined = {name: np.concatenate([getattr(result, name) for result in results]) for name in fields}
-    speeds = [result.kept for result in results if result.kept is not None]
-    return LaneResult(**joined, kept=np.concatenate(speeds) if speeds else None)
+    optimizer_states = [result.kept for result in results if result.kept is not None]
+    return LaneResult(**joined, kept=np.concatenate(optimizer_states) if optimizer_states else None)
 
 
 def train(
     model: Model, work: LocalWork, data: Partitioned, clients: npt.NDArray[np.int64], **kwargs: Any
 ) -> LaneResult:
-    """Train clients from the model's own start."""
+    """Train clients from the model's initial parameters."""
     return collect(Trainer(model, work, data, seed=7), clients, **kwargs)

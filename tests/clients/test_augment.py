@@ -23,7 +23,7 @@ SIDE = 12
 
 
 def numbered(many: int) -> torch.Tensor:
-    """Return images (1, 1, many, 1, 12, 12) whose pixels say where they stand, from 1."""
+    """Return images (1, 1, many, 1, 12, 12) whose pixels are numbered from 1."""
     return torch.arange(1.0, SIDE * SIDE + 1).view(1, 1, 1, 1, SIDE, SIDE).expand(1, 1, many, 1, -1, -1).contiguous()
 
 
@@ -32,7 +32,7 @@ def applied(names: tuple[str, ...], many: int = 4000, round: int = 1) -> torch.T
     return RoundAugmenter(names, 7, round).apply(numbered(many), np.array([3]), 0, positions)[0, 0, :, 0]
 
 
-def test_a_crop_is_each_of_the_81_shifts_equally_often_with_black_around() -> None:
+def test_crop_draws_all_81_offsets_uniformly_and_pads_with_black() -> None:
     original, counted = numbered(1)[0, 0, 0, 0], Counter[tuple[int, int]]()
     wide = torch.zeros(SIDE + 8, SIDE + 8)
     wide[4:-4, 4:-4] = original
@@ -55,7 +55,7 @@ def test_half_of_the_images_are_mirrored_left_to_right() -> None:
     assert abs(sum(mirrored) - 2000) < 5 * np.sqrt(1000)
 
 
-def test_another_round_step_client_or_position_is_another_draw() -> None:
+def test_augmentation_depends_on_round_step_client_and_position() -> None:
     def middles(round: int = 1, client: int = 3, first: int = 0, shift: int = 0) -> list[float]:
         positions = np.arange(shift, shift + 50)[None, None]
         out = RoundAugmenter(("crop", "flip"), 7, round).apply(numbered(50), np.array([client]), first, positions)
@@ -68,13 +68,13 @@ def test_another_round_step_client_or_position_is_another_draw() -> None:
 
 
 @pytest.mark.parametrize(("name", "border"), [("crop", -2.0), ("crop_mean", 0.0)])
-def test_a_border_is_black_or_of_the_mean_colour(name: str, border: float) -> None:
+def test_crop_pads_with_black_or_the_mean_color(name: str, border: float) -> None:
     black = torch.full((1, 1, 1), -2.0)
     found = RoundAugmenter((name,), 7, 1).apply(numbered(20), np.array([3]), 0, np.arange(20)[None, None], black)
     assert found[found < 1].unique().tolist() == [border]
 
 
-def test_what_is_black_follows_the_standardisation() -> None:
+def test_black_padding_follows_the_standardization() -> None:
     x = np.zeros((6, 2, 5, 5), np.uint8)
     data = replace(ragged((2, 5, 5), np.array([6])), x=x)
     plain = train(Linear(), LocalWork(lane=1, augment=("crop",)), data, np.array([0]))
@@ -86,7 +86,7 @@ def test_what_is_black_follows_the_standardisation() -> None:
 
 @pytest.mark.parametrize("normalise", [None, "channel"])
 @pytest.mark.parametrize("amount", [{"local_epochs": 2}, {"local_steps": 4}])
-def test_a_lane_equals_the_plain_loop_and_no_client_feels_its_company(amount: dict[str, int], normalise: Any) -> None:
+def test_augmented_batched_training_equals_sequential_training(amount: dict[str, int], normalise: Any) -> None:
     data: Partitioned = normalize_data(ragged((2, 6, 6)), normalise)
     work = LocalWork(batch_size=4, lr=0.05, lane=1, augment=("crop", "flip"), **amount)
     alone = train(Linear(), work, data, EVERYONE)
@@ -99,7 +99,7 @@ def test_a_lane_equals_the_plain_loop_and_no_client_feels_its_company(amount: di
     assert not np.array_equal(train(Linear(), replace(work, augment=("flip",)), data, EVERYONE).deltas, alone.deltas)
 
 
-def test_a_step_gathered_in_another_chunk_is_augmented_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_augmentation_does_not_depend_on_how_steps_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     data, work = ragged((2, 6, 6)), LocalWork(batch_size=4, lane=5, augment=("crop", "flip"), local_epochs=2)
     for lane in (1, 5):
         monkeypatch.undo()
@@ -108,6 +108,6 @@ def test_a_step_gathered_in_another_chunk_is_augmented_the_same(monkeypatch: pyt
         assert np.array_equal(whole.deltas, train(Linear(), replace(work, lane=lane), data, EVERYONE).deltas)
 
 
-def test_what_is_no_image_is_rejected() -> None:
-    with pytest.raises(ScenarioError, match="needs images"):
+def test_augmentation_rejects_data_that_are_not_images() -> None:
+    with pytest.raises(ScenarioError, match=r"client\.augment.*\(6,\)"):
         collect(Trainer(Linear(), LocalWork(augment=("flip",)), ragged((6,)), seed=1), EVERYONE)

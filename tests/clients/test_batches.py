@@ -36,7 +36,7 @@ def test_an_epoch_is_a_fresh_permutation_with_the_last_batch_short() -> None:
     assert len({tuple(epoch) for epoch in epochs}) == 3
 
 
-def test_steps_walk_on_through_permutations_with_full_batches() -> None:
+def test_local_steps_continue_into_the_next_permutation_with_full_batches() -> None:
     batches = draw(STEPS, 1, 1, CLIENTS, COUNTS)
     mine = seen(batches, 0)
     assert [len(batch) for batch in mine] == [4] * 7
@@ -54,7 +54,7 @@ def test_each_client_takes_its_own_number_of_steps(work: LocalWork, steps: list[
 
 
 @pytest.mark.parametrize("work", DROPPING)
-def test_what_is_left_after_the_last_whole_batch_of_a_pass_is_dropped(work: LocalWork) -> None:
+def test_drop_last_skips_the_incomplete_batch_of_each_epoch(work: LocalWork) -> None:
     batches = draw(work, 1, 1, CLIENTS, COUNTS)
     mine = seen(batches, 0)  # 10 examples: two batches of each pass, 8 examples, all different
     assert {len(batch) for batch in mine} == {4}
@@ -75,7 +75,7 @@ def test_the_number_of_steps_is_known_without_a_draw(work: LocalWork) -> None:
 
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("amount", [{"local_epochs": 2}, {"local_steps": 3}])
-def test_carried_batches_are_one_stream_cut_by_participations(amount: dict[str, int], drop_last: bool) -> None:
+def test_carried_batches_continue_one_sequence_across_rounds(amount: dict[str, int], drop_last: bool) -> None:
     work = LocalWork(batch_size=4, carry_batches=True, drop_last=drop_last, **amount)
     clients, counts = np.array([3, 9]), np.array([10, 25])
     parts = [draw(work, 1, round, clients, counts, np.full(2, taken)) for taken, round in enumerate((2, 7, 8, 40))]
@@ -88,7 +88,7 @@ def test_carried_batches_are_one_stream_cut_by_participations(amount: dict[str, 
     assert (seen(mixed, 0), seen(mixed, 1)) == (seen(parts[3], 0), seen(parts[1], 1))
 
 
-def test_a_carried_pass_goes_through_all_examples_before_it_begins_anew() -> None:
+def test_carried_batches_use_all_examples_before_reshuffling() -> None:
     work = LocalWork(batch_size=4, carry_batches=True, local_steps=1)
     one = np.array([3])
     stream = [seen(draw(work, 1, 1, one, np.array([12]), np.array([taken])), 0)[0] for taken in range(6)]
@@ -97,7 +97,7 @@ def test_a_carried_pass_goes_through_all_examples_before_it_begins_anew() -> Non
 
 
 @pytest.mark.parametrize("work", [EPOCHS, STEPS])
-def test_a_client_with_no_more_than_a_batch_uses_all_it_has_in_order(work: LocalWork) -> None:
+def test_a_client_with_one_batch_is_not_shuffled(work: LocalWork) -> None:
     batches = draw(work, 1, 1, CLIENTS, COUNTS)
     assert all(batch == [0, 1, 2] for batch in seen(batches, 1))
     assert all(batch == [0, 1, 2, 3] for batch in seen(batches, 2))
@@ -116,7 +116,7 @@ counts = st.lists(st.integers(0, 30), min_size=1, max_size=6)
 
 
 @given(counts, st.sampled_from([EPOCHS, STEPS, LocalWork(batch_size=7), *DROPPING]), st.integers(1, 5), st.data())
-def test_a_client_draws_the_same_alone_as_in_company(
+def test_a_clients_batches_do_not_depend_on_other_clients(
     counts: list[int], work: LocalWork, round: int, data: st.DataObject
 ) -> None:
     clients = np.cumsum(data.draw(st.lists(st.integers(1, 9), min_size=len(counts), max_size=len(counts))))
@@ -127,7 +127,7 @@ def test_a_client_draws_the_same_alone_as_in_company(
         assert seen(together, place) == seen(draw(work, 3, round, clients[own], sizes[own]), 0)
 
 
-def test_clients_with_the_same_number_of_examples_draw_what_they_draw_among_others() -> None:
+def test_the_fast_path_for_equal_sized_clients_draws_the_same_batches() -> None:
     alike = draw(STEPS, 3, 1, np.array([1, 4, 6]), np.array([10, 10, 10]))
     mixed = draw(STEPS, 3, 1, np.array([1, 4, 6, 7]), np.array([10, 10, 10, 3]))
     assert alike.cuts.alike

@@ -20,7 +20,7 @@ from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import collect, ragged
 from tests.models.own import Normalised
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "clipped",
     "seed": 3,
     "rounds": 4,
@@ -30,14 +30,14 @@ WORLD: dict[str, Any] = {
     "participation": {"kind": "bernoulli", "probabilities": {"law": "uniform", "low": 0.4, "high": 0.9}},
     "checkpoint": {"every": 2},
 }
-CLIPPED = {**WORLD, "client": {**WORLD["client"], "clip_update": 0.05}}
+CLIPPED = {**SCENARIO, "client": {**SCENARIO["client"], "clip_update": 0.05}}
 
 
 def sha(run: Any) -> str:
     return str(run.summary["params_sha256"])
 
 
-def test_no_row_is_longer_than_the_bound_and_short_ones_keep_their_bits() -> None:
+def test_clipping_bounds_long_updates_and_leaves_short_ones_unchanged() -> None:
     rng = np.random.default_rng(0)
     rows = (rng.normal(size=(400, 37)) * rng.lognormal(sigma=3, size=(400, 1))).astype(np.float32)
     before = rows.copy()
@@ -50,7 +50,7 @@ def test_no_row_is_longer_than_the_bound_and_short_ones_keep_their_bits() -> Non
     np.testing.assert_allclose(rows, before * np.minimum(1, 0.7 / was)[:, None], rtol=1e-6)
 
 
-def test_what_is_not_finite_stays_to_be_reported() -> None:
+def test_clipping_leaves_nonfinite_updates_unchanged() -> None:
     rows = np.array([[np.nan, 9.0], [np.inf, 1.0], [6.0, 8.0]], np.float32)
     clip_rows(rows, 1.0)
     np.testing.assert_array_equal(rows[:2], np.array([[np.nan, 9.0], [np.inf, 1.0]], np.float32))
@@ -77,21 +77,21 @@ def test_one_client_moves_the_sum_by_no_more_than_the_bound() -> None:
         assert np.linalg.norm(moved) <= 1.0 + 1e-12
 
 
-def test_a_bound_that_nobody_reaches_changes_no_result_and_a_tight_one_does(tmp_path: Path) -> None:
-    loose = {**WORLD, "client": {**WORLD["client"], "clip_update": 1e6}}
+def test_only_a_tight_bound_changes_the_result(tmp_path: Path) -> None:
+    loose = {**SCENARIO, "client": {**SCENARIO["client"], "clip_update": 1e6}}
     free, wide, tight = (
-        fedsim.run(one, out=tmp_path / name) for name, one in (("free", WORLD), ("wide", loose), ("tight", CLIPPED))
+        fedsim.run(one, out=tmp_path / name) for name, one in (("free", SCENARIO), ("wide", loose), ("tight", CLIPPED))
     )
     assert sha(free) == sha(wide) != sha(tight)
 
 
-def test_nodes_that_share_a_stream_clip_as_if_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joined_lanes_are_clipped_like_separate_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = fedsim.run(CLIPPED, out=tmp_path / "shared")
     monkeypatch.setattr("fedsim.clients.kernels.stream.can_share_stream", lambda kernel: False)
     assert sha(fedsim.run(CLIPPED, out=tmp_path / "alone")) == sha(shared)
 
 
-def test_a_resumed_run_ends_with_the_results_of_the_whole(tmp_path: Path) -> None:
+def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path: Path) -> None:
     fedsim.run(CLIPPED, out=tmp_path / "parts", rounds=2)
     whole = fedsim.run(CLIPPED, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=4)) == sha(whole)
@@ -99,23 +99,23 @@ def test_a_resumed_run_ends_with_the_results_of_the_whole(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-def test_processes_end_with_the_results_of_the_serial_run(tmp_path: Path) -> None:
+def test_worker_processes_equal_the_serial_engine(tmp_path: Path) -> None:
     hosts = {**CLIPPED, "engine": {"kind": "processes", "hosts": 2}}
     assert sha(fedsim.run(hosts, out=tmp_path / "hosts")) == sha(fedsim.run(CLIPPED, out=tmp_path / "serial"))
 
 
-def test_a_personal_model_is_not_sent_and_not_clipped() -> None:
+def test_fine_tuning_for_evaluation_is_not_clipped() -> None:
     assert build_fine_tuning_config(LocalWork(clip_update=1.0), 2).clip_update is None
 
 
-def test_gossip_is_rejected_and_the_default_is_no_part_of_a_run() -> None:
+def test_clipping_rejects_gossip_and_its_default_keeps_the_hash() -> None:
     with pytest.raises(ScenarioError, match=r"client\.clip_update: .*gossip"):
         from_dict({**CLIPPED, "strategy": {"name": "gossip", "topology": {"kind": "ring"}}})
-    null = {**WORLD, "client": {**WORLD["client"], "clip_update": None}}
-    assert scenario_hash(from_dict(null)) == scenario_hash(from_dict(WORLD)) != scenario_hash(from_dict(CLIPPED))
+    null = {**SCENARIO, "client": {**SCENARIO["client"], "clip_update": None}}
+    assert scenario_hash(from_dict(null)) == scenario_hash(from_dict(SCENARIO)) != scenario_hash(from_dict(CLIPPED))
 
 
-def test_buffers_that_travel_are_rejected_and_others_are_not() -> None:
+def test_clipping_rejects_only_buffers_that_are_sent() -> None:
     def trainer(buffers: Any) -> Trainer:
         return Trainer(Normalised(buffers=buffers), LocalWork(clip_update=1.0), ragged((4, 4)), seed=1)
 

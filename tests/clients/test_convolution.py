@@ -24,7 +24,7 @@ from fedsim.models.lenet import LeNet
 from fedsim.models.modules.tracing import trace
 from fedsim.models.resnet18_gn import ResNet18
 from fedsim.task.losses.mse import Mse
-from tests.clients.fakes import answering, collect, ragged
+from tests.clients.fakes import collect, ragged, with_targets
 from tests.clients.test_kernels import assert_close
 
 NETS = Path(__file__).with_name("conv_nets.py")
@@ -114,7 +114,7 @@ def test_corrections_and_frozen_tensors_apply(field, work):
 
 
 def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
-    data = answering(ragged(SHAPE, COUNTS), np.linspace(0, 1, COUNTS.sum(), dtype=np.float32))
+    data = with_targets(ragged(SHAPE, COUNTS), np.linspace(0, 1, COUNTS.sum(), dtype=np.float32))
     compare(LeNet(), "convolution", data=data, loss=Mse())
     for kernel in (sequential, convolution):
         monkeypatch.setattr(kernel, "AT_ONCE", 3)
@@ -168,7 +168,7 @@ def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
 
 
 @pytest.mark.parametrize("effect", [None, "count", "clamp", "softmax over the batch"])
-def test_a_module_is_no_chain_if_its_graph_hides_an_effect(effect):
+def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
     # None of these effects changes the output for the first batch, so comparing outputs cannot reveal them.
     class Net(nn.Module):
         def __init__(self):

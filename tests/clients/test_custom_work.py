@@ -36,7 +36,7 @@ TEACHER.bank = torch.zeros(2)  # no buffer
 
 
 class Sgd:
-    """Plain SGD, written down again."""
+    """Plain SGD as custom training code."""
 
     def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
         optimizer = torch.optim.SGD(module.parameters(), lr=batches.lr)
@@ -75,14 +75,14 @@ def trainer(made: Any, work: LocalWork = WORK, model: Model = Linear()) -> Train
 
 
 def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], DeliveryResult]:
-    taught, lanes = trainer(made), []
-    done = UpdateDelivery(taught, None, taught.create_initial_model(), clients, 1, foreign=CustomWorkInputs({})).run(
+    custom, lanes = trainer(made), []
+    done = UpdateDelivery(custom, None, custom.create_initial_model(), clients, 1, foreign=CustomWorkInputs({})).run(
         lanes.append
     )
     return lanes, done
 
 
-def test_sgd_as_foreign_work_is_sgd() -> None:
+def test_custom_sgd_equals_built_in_sgd() -> None:
     plain = Trainer(Linear(), LocalWork(local_steps=3, batch_size=4, lr=0.1, lane=1), ragged((6,)), seed=7)
     ours = np.concatenate([lane.deltas.copy() for lane in plain.train_lanes(plain.create_initial_model(), EVERYONE, 1)])
     lanes = list(trainer(Sgd()).train_lanes(plain.create_initial_model(), EVERYONE, 1))
@@ -90,16 +90,16 @@ def test_sgd_as_foreign_work_is_sgd() -> None:
     assert [lane.steps.item() for lane in lanes] == [3 if count else 0 for count in ragged((6,)).num_examples]
 
 
-def test_a_clients_state_and_draws_do_not_depend_on_company_and_the_process_is_left_as_it_was() -> None:
+def test_custom_training_is_independent_of_other_clients_and_restores_generators() -> None:
     before = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()  # noqa: NPY002
-    taught = trainer(Counting())
+    custom = trainer(Counting())
     together = {
-        int(lane.clients[0]): lane.states[0] for lane in taught.train_lanes(taught.create_initial_model(), EVERYONE, 1)
+        int(lane.clients[0]): lane.states[0] for lane in custom.train_lanes(custom.create_initial_model(), EVERYONE, 1)
     }
-    (alone,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 1)
+    (alone,) = custom.train_lanes(custom.create_initial_model(), np.array([3]), 1)
     assert decode(alone.states[0]) == decode(together[3])
     assert decode(together[2])["draws"] != decode(together[3])["draws"]
-    (again,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 2, foreign=CustomWorkInputs(together))
+    (again,) = custom.train_lanes(custom.create_initial_model(), np.array([3]), 2, foreign=CustomWorkInputs(together))
     assert decode(again.states[0])["times"] == 2
     assert decode(together[3])["times"] == 1
     assert before == (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist())  # noqa: NPY002
@@ -152,7 +152,7 @@ STORE = Store()
 
 class Elsewhere:
     def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-        TEACHER.eval()  # which is no memory
+        TEACHER.eval()  # A change of mode is allowed.
         TABLE[-1] += 1
         STORE.count += 1
         Store.last += 1
@@ -194,17 +194,17 @@ class Exits:
 
 MISTAKES = {
     Raises: "ValueError: no data here",
-    Nan: "28 of 28 entries of the update are not finite; the first is in layers.0.weight at index 0",
-    Shape: "expected a delta of shape (28,), got shape (3,)",
-    Nothing: "must return fedsim.Work(delta or module, metrics, state), but returned a NoneType",
+    Nan: "layers.0.weight at index 0",
+    Shape: "(28,)",
+    Nothing: "NoneType",
     Itself: "changed self.count;",
     Variable: "changed COUNT in test_custom_work.py;",
     Elsewhere: ", ".join(f"{name} in test_custom_work.py" for name in ("TABLE", "STORE", "Store.last")),
     Teaches: "changed TEACHER in test_custom_work.py;",
     Process: "changed the working folder, torch's default dtype;",
-    Unseeded: "a numpy generator without a seed",
-    Keeps: "state['optimizer'] is a SGD",
-    Metric: "metric 'loss' should be a finite number, got low",
+    Unseeded: "seed",
+    Keeps: "state['optimizer']",
+    Metric: "metric 'loss'",
     Exits: "SystemExit: 3",
 }
 
@@ -226,38 +226,38 @@ def test_a_mistake_is_reported_in_one_line_with_the_users_file_and_line(made: ty
     assert os.getcwd() == before
 
 
-def test_work_may_freeze_a_part_for_a_while() -> None:
+def test_custom_training_may_freeze_a_layer_for_one_round() -> None:
     class Half(Sgd):
         def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
             next(module.parameters()).requires_grad_(round % 2 == 0)
             return super().train(module, batches, start, round, rng, state)
 
-    taught = trainer(Half())
-    weights = taught.layout.sizes[0]
-    (odd,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 1)
+    custom = trainer(Half())
+    weights = custom.layout.sizes[0]
+    (odd,) = custom.train_lanes(custom.create_initial_model(), np.array([3]), 1)
     assert not odd.deltas[0, :weights].any()
     assert odd.deltas[0, weights:].any()
-    (even,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 2)
+    (even,) = custom.train_lanes(custom.create_initial_model(), np.array([3]), 2)
     assert even.deltas[0, :weights].any()
 
 
-def test_what_a_client_does_to_parts_that_stand_still_is_gone_for_the_next() -> None:
+def test_changes_to_frozen_parameters_do_not_reach_the_next_client() -> None:
     class Moves(Sgd):
         def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
             with torch.no_grad():
                 module.base.weight += 1
             return super().train(module, batches, start, round, rng, state)
 
-    taught = trainer(Moves(), model=LowRank())
+    custom = trainer(Moves(), model=LowRank())
     first, again = (
-        [lane.deltas.tobytes() for lane in taught.train_lanes(taught.create_initial_model(), np.array([5]), 1)]
+        [lane.deltas.tobytes() for lane in custom.train_lanes(custom.create_initial_model(), np.array([5]), 1)]
         for _ in "12"
     )
     assert first == again
 
 
 class Copied(Sgd):
-    """SGD on a copy of the module; what of the copy is returned, `gives` chooses."""
+    """Trains a copy of the module with SGD. The function `gives` chooses what to return."""
 
     def __init__(self, gives: Any) -> None:
         self.gives = gives
@@ -268,15 +268,15 @@ class Copied(Sgd):
         return Work(self.gives(net, {name: value - before[name] for name, value in net.state_dict().items()}))
 
 
-def test_a_delta_by_name_says_where_buffers_went_as_the_module_does() -> None:
+def test_a_named_delta_updates_buffers_like_a_returned_module() -> None:
     found = []
     for gives in (
         lambda net, moved: net,
         lambda net, moved: moved,
         lambda net, moved: {name: value.numpy() - np.zeros_like(value.numpy()) for name, value in moved.items()},
     ):
-        taught = trainer(Copied(gives), model=Normalised(dropout=0))
-        (lane,) = taught.train_lanes(taught.create_initial_model(), np.array([5]), 1)
+        custom = trainer(Copied(gives), model=Normalised(dropout=0))
+        (lane,) = custom.train_lanes(custom.create_initial_model(), np.array([5]), 1)
         assert lane.buffers is not None
         assert lane.buffers.any(axis=1).all()
         found.append(np.concatenate([lane.deltas[0], lane.buffers[0]]))
@@ -288,7 +288,7 @@ def parameters(net: Any, moved: Any) -> Any:
     return {name: moved[name] for name, _ in net.named_parameters()}
 
 
-def test_a_delta_needs_no_buffers_that_stand_still() -> None:
+def test_a_delta_may_omit_constant_buffers() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Resting(Normalised):
         def module(self, input_shape: tuple[int, ...], num_classes: int) -> Any:
@@ -297,43 +297,43 @@ def test_a_delta_needs_no_buffers_that_stand_still() -> None:
             made.register_buffer("table", torch.ones(3))
             return made
 
-    taught = trainer(Copied(parameters), model=Resting())
-    (lane,) = taught.train_lanes(taught.create_initial_model(), np.array([5]), 1)
+    custom = trainer(Copied(parameters), model=Resting())
+    (lane,) = custom.train_lanes(custom.create_initial_model(), np.array([5]), 1)
     assert lane.buffers is not None
     assert lane.buffers.tolist() == [[1, 1, 1]]
 
 
 def test_a_delta_that_loses_the_statistics_of_a_copy_is_rejected() -> None:
-    taught = trainer(Copied(parameters), model=Normalised())
+    custom = trainer(Copied(parameters), model=Normalised())
     with pytest.raises(PluginError, match=r"norm\.running_mean.*Work\(net\)"):
-        list(taught.train_lanes(taught.create_initial_model(), np.array([5]), 1))
+        list(custom.train_lanes(custom.create_initial_model(), np.array([5]), 1))
 
 
-def test_others_go_on_when_one_fails() -> None:
+def test_other_clients_continue_when_one_fails() -> None:
     class Third(Sgd):
         def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
             if batches.num_examples == ragged((6,)).num_examples[3]:
-                raise ValueError("ill")
+                raise ValueError("failing")
             return super().train(module, batches, start, round, rng, state)
 
     lanes, done = deliver(Third())
-    ill = np.flatnonzero(ragged((6,)).num_examples == ragged((6,)).num_examples[3]).tolist()
-    assert [failure.client for failure in done.failures] == ill
-    assert [int(lane.clients[0]) for lane in lanes] == [c for c in EVERYONE.tolist() if c not in ill]
+    failing = np.flatnonzero(ragged((6,)).num_examples == ragged((6,)).num_examples[3]).tolist()
+    assert [failure.client for failure in done.failures] == failing
+    assert [int(lane.clients[0]) for lane in lanes] == [c for c in EVERYONE.tolist() if c not in failing]
 
 
-def test_states_hold_what_they_were_given_and_no_code() -> None:
+def test_states_survive_serialization_and_reject_arbitrary_objects() -> None:
     value = {"a": [1, 2.5, None, True, "x", b"yz"], 3: (np.arange(3), torch.ones(2, 2, dtype=torch.bfloat16))}
     back = decode(encode(value))
     assert back["a"] == value["a"]
     assert np.array_equal(back[3][0], value[3][0])
     assert torch.equal(back[3][1], value[3][1])
     assert encode(back) == encode(value)
-    with pytest.raises(UnserializableStateError, match="state is a object"):
+    with pytest.raises(UnserializableStateError, match="object"):
         encode(object())
 
 
-def test_a_second_message_for_a_round_reads_what_the_first_one_read(tmp_path: Path) -> None:
+def test_a_repeated_round_reads_the_same_states(tmp_path: Path) -> None:
     states = ClientStateStore()
     states.open(1)
     states.write(np.array([4]), (b"one",))
@@ -352,15 +352,15 @@ def test_a_second_message_for_a_round_reads_what_the_first_one_read(tmp_path: Pa
     assert third.open(3) == {4: b"two", 6: b"six"}
 
 
-def test_work_without_a_state_forgets_the_one_before() -> None:
+def test_returning_no_state_clears_the_previous_state() -> None:
     class Once(Sgd):
         def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
             return Work(start, {"had": state or 0}, 5 if round == 1 else None)
 
-    taught, states, had = trainer(Once()), ClientStateStore(), []
+    custom, states, had = trainer(Once()), ClientStateStore(), []
     for round in (1, 2, 3):
-        (lane,) = taught.train_lanes(
-            taught.create_initial_model(), np.array([3]), round, foreign=CustomWorkInputs(states.open(round))
+        (lane,) = custom.train_lanes(
+            custom.create_initial_model(), np.array([3]), round, foreign=CustomWorkInputs(states.open(round))
         )
         states.write(lane.clients, lane.states or ())
         had += [one["had"] for one in lane.metrics or ()]

@@ -19,7 +19,7 @@ from tests.clients.fakes import ragged
 UNIFORM = np.full(7, 1 / 7)
 
 
-def test_loss_and_accuracy_are_those_of_the_definition() -> None:
+def test_loss_and_accuracy_match_their_definitions() -> None:
     stream = np.random.default_rng(1)
     test = Examples(stream.standard_normal((1500, 6)).astype(np.float32), stream.integers(0, 4, 1500))
     layout = Layout(("layers.0.weight", "layers.0.bias"), ((4, 6), (4,)))

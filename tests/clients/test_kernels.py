@@ -27,7 +27,7 @@ from fedsim.models.modules.building import build
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
 from fedsim.task.losses.cross_entropy import CrossEntropy
-from tests.clients.fakes import COUNTS, collect, ragged, train
+from tests.clients.fakes import COUNTS, collect, full_except, ragged, train
 
 EVERYTHING: dict[str, Any] = {"momentum": 0.5, "weight_decay": 0.1, "proximal_mu": 0.3, "lr_decay": 0.9}
 MODELS: dict[str, tuple[Model, tuple[int, ...]]] = {
@@ -47,7 +47,7 @@ KERNELS: dict[str, tuple[Model, int]] = {
 
 
 def assert_close(got: LaneResult, wanted: LaneResult) -> None:
-    """Assert equality to 1e-5 of each client's own movement."""
+    """Assert that the results agree to 1e-5 of the norm of each client's update."""
     norms = np.linalg.norm(wanted.deltas, axis=1)
     assert (np.linalg.norm(got.deltas - wanted.deltas, axis=1) <= 1e-5 * norms).all()
     np.testing.assert_allclose(got.losses, wanted.losses, rtol=1e-5)
@@ -63,8 +63,8 @@ def assert_close(got: LaneResult, wanted: LaneResult) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, EVERYTHING], ids=["plain", "everything"])
 @pytest.mark.parametrize("amount", AMOUNTS)
-@pytest.mark.parametrize("name", ["linear", "mlp", "lenet", "cnn"])
-def test_a_ragged_lane_equals_the_plain_loop(name: str, amount: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("name", full_except(["linear", "mlp", "lenet", "cnn"], "mlp", "cnn"))
+def test_batched_training_equals_sequential_training(name: str, amount: str, options: dict[str, Any]) -> None:
     model, shape = MODELS[name]
     data = ragged(shape)
     work = LocalWork(batch_size=4, lr=0.05, lane=1, **AMOUNTS[amount], **options)
@@ -72,8 +72,9 @@ def test_a_ragged_lane_equals_the_plain_loop(name: str, amount: str, options: di
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [pytest.param({}, marks=pytest.mark.full), EVERYTHING], ids=["plain", "everything"])
-def test_a_ragged_lane_of_resnets_equals_the_plain_loop(options: dict[str, Any]) -> None:
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{}, EVERYTHING], ids=["plain", "everything"])
+def test_batched_resnets_equal_sequential_training(options: dict[str, Any]) -> None:
     model, shape = MODELS["resnet18-gn"]
     data, clients = ragged(shape, np.array([3, 1])), np.arange(2)
     work = LocalWork(batch_size=2, lr=0.01, lane=1, local_epochs=1, **options)
@@ -81,7 +82,7 @@ def test_a_ragged_lane_of_resnets_equals_the_plain_loop(options: dict[str, Any])
 
 
 @pytest.mark.parametrize("lane", [1, 7])
-def test_the_parts_of_a_long_batch_add_up(lane: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_batch_gives_the_same_result_in_parts(lane: int, monkeypatch: pytest.MonkeyPatch) -> None:
     model, shape = MODELS["cnn"]
     data, work = ragged(shape), LocalWork(local_steps=2, batch_size=7, lane=lane)
     whole = train(model, work, data, EVERYONE)
@@ -91,7 +92,7 @@ def test_the_parts_of_a_long_batch_add_up(lane: int, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("name", ["linear", "mlp"])
-def test_the_stack_equals_torch_func(name: str) -> None:
+def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
     model, shape = MODELS[name]
     data, work = ragged(shape), LocalWork(batch_size=4, lr=0.1, lane=7, **EVERYTHING)
     trainer = Trainer(model, work, data, seed=7)
@@ -106,8 +107,8 @@ def test_the_stack_equals_torch_func(name: str) -> None:
     [pytest.param({}, marks=pytest.mark.full), {"momentum": 0.5, "weight_decay": 0.1}],
     ids=["plain", "momentum"],
 )
-@pytest.mark.parametrize("name", MODELS)
-def test_the_plain_loop_is_torchs_sgd_exactly(name: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("name", full_except(MODELS, "linear", "mlp", "lenet", "cnn"))
+def test_the_sequential_kernel_equals_torch_sgd_exactly(name: str, options: dict[str, Any]) -> None:
     model, shape = MODELS[name]
     data = ragged(shape, np.array([5, 3]))
     work = LocalWork(batch_size=2, lr=0.05, lr_decay=0.5, lane=1, local_steps=3, **options)
@@ -146,7 +147,7 @@ def test_the_proximal_term_is_the_gradient_of_its_penalty() -> None:
     np.testing.assert_allclose(collect(trainer, np.array([0])).deltas[0], moved, rtol=1e-5, atol=1e-7)
 
 
-def test_losses_are_means_over_the_points_visited() -> None:
+def test_the_reported_loss_is_the_mean_over_local_steps() -> None:
     data, work = ragged((6,), np.array([3])), LocalWork(batch_size=8, lr=0.1, lane=1, local_steps=1)
     trainer = Trainer(Linear(), work, data, seed=7)
     first = collect(trainer, np.array([0]))
@@ -156,7 +157,7 @@ def test_losses_are_means_over_the_points_visited() -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_the_same_call_gives_identical_results_wherever_the_parameters_lie(name: str) -> None:
+def test_results_do_not_depend_on_memory_alignment(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalWork(batch_size=4, lr=0.1, lane=lane), ragged((2, 4, 4)), seed=7)
     params = trainer.create_initial_model()
@@ -172,7 +173,7 @@ def test_the_same_call_gives_identical_results_wherever_the_parameters_lie(name:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_a_client_does_not_feel_its_company(name: str) -> None:
+def test_a_clients_result_does_not_depend_on_other_clients(name: str) -> None:
     model, lane = KERNELS[name]
     data, work = ragged((2, 4, 4)), LocalWork(batch_size=4, lr=0.1, lane=lane, **EVERYTHING)
     together = train(model, work, data, EVERYONE)
@@ -183,7 +184,7 @@ def test_a_client_does_not_feel_its_company(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_a_client_without_examples_stays_where_it_is(name: str) -> None:
+def test_a_client_without_examples_has_a_zero_update(name: str) -> None:
     model, lane = KERNELS[name]
     result = train(model, LocalWork(lane=lane, lr=0.1, **EVERYTHING), ragged((2, 4, 4)), EVERYONE)
     assert not result.deltas[4].any()
@@ -192,7 +193,7 @@ def test_a_client_without_examples_stays_where_it_is(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_nobody_having_examples_is_no_failure(name: str) -> None:
+def test_training_works_if_no_client_has_examples(name: str) -> None:
     model, lane = KERNELS[name]
     data = replace(ragged((2, 4, 4)), offsets=np.zeros(3, np.int64))
     for work in (LocalWork(lane=lane), LocalWork(lane=lane, local_steps=2)):
@@ -210,7 +211,7 @@ def test_each_client_may_start_at_its_own_parameters(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_momentum_that_was_kept_goes_on(name: str) -> None:
+def test_stored_momentum_carries_over_to_the_next_round(name: str) -> None:
     model, lane = KERNELS[name]
     data, clients = ragged((2, 4, 4), np.array([3, 4, 2])), np.arange(3)
     work = LocalWork(batch_size=4, lr=0.1, momentum=0.5, lane=lane, local_steps=1)
@@ -222,7 +223,7 @@ def test_momentum_that_was_kept_goes_on(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_training_touches_no_input_and_no_global_generator(name: str) -> None:
+def test_training_changes_no_input_and_no_global_generator(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalWork(lane=lane), ragged((2, 4, 4)), seed=7)
     params, clients, state = trainer.create_initial_model(), EVERYONE.copy(), torch.get_rng_state()
@@ -248,7 +249,7 @@ def test_training_touches_no_input_and_no_global_generator(name: str) -> None:
     ],
     ids=str,
 )
-def test_every_option_of_the_local_work_moves_the_result(option: dict[str, Any], lane: int) -> None:
+def test_every_training_option_changes_the_result(option: dict[str, Any], lane: int) -> None:
     data, work = ragged((6,)), LocalWork(batch_size=4, lane=lane)
     usual, other = train(Linear(), work, data, EVERYONE), train(Linear(), replace(work, **option), data, EVERYONE)
     assert not np.array_equal(usual.deltas, other.deltas)
@@ -260,7 +261,7 @@ def test_a_rate_of_zero_trains_nothing() -> None:
 
 
 @pytest.mark.parametrize("divisor", [1.0, 255.0])
-def test_a_pool_on_the_device_gives_the_same_examples(divisor: float) -> None:
+def test_both_example_sources_give_the_same_examples(divisor: float) -> None:
     data = ragged((2, 3))
     if divisor != 1.0:
         data = replace(data, x=np.arange(data.x.size, dtype=np.uint8).reshape(data.x.shape), divisor=divisor)
@@ -272,18 +273,18 @@ def test_a_pool_on_the_device_gives_the_same_examples(divisor: float) -> None:
     assert torch.equal(y, wanted_y)
 
 
-@pytest.mark.parametrize(("lane", "told"), [(6, "`lane: 3`"), (1, "a single client")])
-def test_a_full_gpu_names_the_lane_to_write(lane: int, told: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("lane", "advice"), [(6, "`lane: 3`"), (1, "a single client")])
+def test_out_of_memory_suggests_a_smaller_lane(lane: int, advice: str, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer = Trainer(Linear(), LocalWork(lane=lane), ragged((6,)), seed=7)
 
     def full(*_: object) -> LaneResult:
         raise torch.OutOfMemoryError("no room")
 
     monkeypatch.setattr(trainer._kernel, "train", full)
-    with pytest.raises(CapacityError, match=told):
+    with pytest.raises(CapacityError, match=advice):
         collect(trainer, EVERYONE)
 
 
-def test_a_point_belongs_to_the_quadratic() -> None:
+def test_the_point_model_requires_quadratic_data() -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*point.*quadratic"):
         Trainer(Point(init=(1.0,)), LocalWork(), ragged((1,)), seed=7)

@@ -24,7 +24,7 @@ from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.huber import Huber
 from fedsim.task.losses.mse import Mse
-from tests.clients.fakes import COUNTS, answering, collect, ragged
+from tests.clients.fakes import COUNTS, collect, full_except, ragged, with_targets
 from tests.clients.test_kernels import assert_close
 
 SHAPE = (2, 4, 4)
@@ -34,14 +34,14 @@ EVERYONE = np.arange(len(COUNTS))
 
 def numbers(*shape: int) -> Partitioned:
     y = np.random.default_rng(5).standard_normal((TOTAL, *shape)).astype(np.float32)
-    return answering(ragged(SHAPE), y)
+    return with_targets(ragged(SHAPE), y)
 
 
 def answers(*shape: int, classes: int = 2) -> Partitioned:
-    return answering(ragged(SHAPE), np.random.default_rng(6).integers(0, classes, (TOTAL, *shape)), classes)
+    return with_targets(ragged(SHAPE), np.random.default_rng(6).integers(0, classes, (TOTAL, *shape)), classes)
 
 
-LEARNT: dict[str, tuple[Loss, Partitioned]] = {
+TASKS: dict[str, tuple[Loss, Partitioned]] = {
     "cross_entropy": (CrossEntropy(), ragged(SHAPE)),
     "mse": (Mse(), numbers()),
     "mse of labels": (Mse(), answers(classes=5)),
@@ -51,37 +51,38 @@ LEARNT: dict[str, tuple[Loss, Partitioned]] = {
     "bce": (Bce(), answers()),
     "bce of five": (Bce(), answers(5)),
 }
+MOMENTUM = {"momentum": 0.5, "weight_decay": 0.1}
 MODELS: dict[str, Model] = {"linear": Linear(), "mlp": Mlp(hidden=(8, 5)), "cnn": Cnn(channels=(3,), dense=(4,))}
 
 
 def trained(name: str, model: Model, lane: int, **options: Any) -> Any:
-    loss, data = LEARNT[name]
+    loss, data = TASKS[name]
     work = LocalWork(batch_size=4, lr=0.05, lane=lane, local_epochs=2, **options)
     return Trainer(model, work, data, seed=7, loss=loss)
 
 
-@pytest.mark.parametrize("options", [{}, {"momentum": 0.5, "weight_decay": 0.1}], ids=["plain", "momentum"])
-@pytest.mark.parametrize("model", MODELS)
-@pytest.mark.parametrize("name", LEARNT)
-def test_a_ragged_lane_equals_the_plain_loop(name: str, model: str, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("options", full_except([{}, MOMENTUM], MOMENTUM), ids=["plain", "momentum"])
+@pytest.mark.parametrize("model", full_except(MODELS, "mlp", "cnn"))
+@pytest.mark.parametrize("name", TASKS)
+def test_batched_training_equals_sequential_training(name: str, model: str, options: dict[str, Any]) -> None:
     lane, alone = (trained(name, MODELS[model], count, **options) for count in (5, 1))
-    by_hand = model != "cnn" and LEARNT[name][0].stacked
+    by_hand = model != "cnn" and TASKS[name][0].stacked
     assert (lane.plan.kernel, alone.plan.kernel) == ("stack" if by_hand else "vmap", "sequential")
     assert_close(collect(lane, EVERYONE), collect(alone, EVERYONE))
 
 
-@pytest.mark.parametrize("name", [name for name, (loss, _) in LEARNT.items() if loss.stacked])
-def test_the_stack_equals_torch_func(name: str) -> None:
-    loss, data = LEARNT[name]
+@pytest.mark.parametrize("name", [name for name, (loss, _) in TASKS.items() if loss.stacked])
+def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
+    loss, data = TASKS[name]
     stack = trained(name, MODELS["mlp"], 7)
     module = build(MODELS["mlp"], SHAPE, loss.outputs(Targets.of(data)))
     by_vmap = LaneKernel(VmapStepper(module, loss), stack.layout, data, stack.work, 7, torch.device("cpu"))
     assert_close(collect(stack, EVERYONE), by_vmap.train(stack.create_initial_model(), EVERYONE, 2))
 
 
-@pytest.mark.parametrize("name", LEARNT)
-def test_mean_and_weighted_sum_are_of_the_losses_of_the_examples(name: str) -> None:
-    loss, data = LEARNT[name]
+@pytest.mark.parametrize("name", TASKS)
+def test_mean_and_weighted_loss_match_the_per_example_losses(name: str) -> None:
+    loss, data = TASKS[name]
     stream = torch.Generator().manual_seed(1)
     y = torch.from_numpy(data.y[:6].copy())
     output = torch.randn((6, loss.outputs(Targets.of(data))), generator=stream)
@@ -92,14 +93,14 @@ def test_mean_and_weighted_sum_are_of_the_losses_of_the_examples(name: str) -> N
     torch.testing.assert_close(loss.weighted(output, y, scale), (each * scale).sum())
 
 
-def test_a_lane_without_a_derivative_by_hand_says_so() -> None:
-    told = trained("huber", Linear(), 3).describe()
-    assert told.startswith("vmap, ")
-    assert "huber" in told
+def test_a_loss_without_a_hand_written_derivative_uses_vmap() -> None:
+    description = trained("huber", Linear(), 3).describe()
+    assert description.startswith("vmap, ")
+    assert "huber" in description
 
 
 @pytest.mark.parametrize("kind", catalogue())
-def test_targets_have_the_loss_that_takes_them(kind: str) -> None:
+def test_the_default_loss_accepts_its_targets(kind: str) -> None:
     for targets in (Targets((), 10), Targets((), 0), Targets((7,), 20), Targets((3,), 2), Targets((2, 2), 0)):
         usual = usual_loss(targets)
         assert usual.refusal(targets) is None

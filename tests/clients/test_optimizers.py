@@ -25,7 +25,7 @@ from fedsim.models.modules.building import build
 from fedsim.models.point import Point
 from fedsim.optimizers.schedules.cosine import Cosine
 from fedsim.optimizers.schedules.step import Step
-from tests.clients.fakes import COUNTS, collect, ragged, train
+from tests.clients.fakes import COUNTS, collect, full_except, ragged, train
 
 EVERYONE = np.arange(len(COUNTS))
 OPTIONS: dict[str, list[dict[str, Any]]] = {
@@ -35,7 +35,7 @@ OPTIONS: dict[str, list[dict[str, Any]]] = {
     "adagrad": [{"weight_decay": 0.1, "eps": 1e-3}, {}],
 }
 CASES = [(name, given) for name in optimizers.catalogue() for given in OPTIONS[name]]
-THEIRS: dict[str, Any] = {
+TORCH_OPTIMIZERS: dict[str, Any] = {
     "sgd": torch.optim.SGD,
     "adam": torch.optim.Adam,
     "adamw": torch.optim.AdamW,
@@ -53,7 +53,7 @@ def close(got: npt.NDArray[np.float32], wanted: npt.NDArray[np.float32], toleran
     return bool((np.linalg.norm(got - wanted, axis=1) <= tolerance * np.linalg.norm(wanted, axis=1)).all())
 
 
-def torchs(
+def train_with_torch_optim(
     work: LocalWork, model: Model, shape: tuple[int, ...], start: npt.NDArray[np.float32], client: int, round: int
 ) -> npt.NDArray[np.float32]:
     """Return the delta of a client trained by torch.optim and torch.nn.utils.clip_grad_norm_."""
@@ -63,7 +63,7 @@ def torchs(
     given = {key: getattr(work, key) for key in ("momentum", "nesterov", "weight_decay", "betas", "eps")}
     own = optimizers.options(optimizers.catalogue()[work.optimizer])
     taken = {key: value for key, value in given.items() if key in own and value is not None}
-    optimizer = THEIRS[work.optimizer](module.parameters(), lr=work.lr, **taken)
+    optimizer = TORCH_OPTIMIZERS[work.optimizer](module.parameters(), lr=work.lr, **taken)
     batches = draw(work, 7, round, np.array([client]), data.num_examples[[client]])
     for number, positions in enumerate(batches.positions[0], 1):
         positions = positions[: batches.cuts.get_client_sizes(0)[number - 1]]
@@ -80,21 +80,24 @@ def torchs(
 @pytest.mark.slow
 @pytest.mark.parametrize("clip", [pytest.param(None, marks=pytest.mark.full), 0.7])
 @pytest.mark.parametrize(("name", "given"), CASES, ids=str)
-def test_the_plain_loop_is_torchs_optimizer_exactly(name: str, given: dict[str, Any], clip: float | None) -> None:
+def test_the_sequential_kernel_equals_torch_optim_exactly(name: str, given: dict[str, Any], clip: float | None) -> None:
     model, shape = Mlp(hidden=(5,)), (2, 3)
     work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=1, local_epochs=3, clip_norm=clip, **given)
     trainer = Trainer(model, work, ragged(shape), seed=7)
     got = collect(trainer, EVERYONE, round=2)
     for client in (0, 1, 5):
         assert np.array_equal(
-            got.deltas[client], torchs(work, model, shape, trainer.create_initial_model(), client, round=2)
+            got.deltas[client],
+            train_with_torch_optim(work, model, shape, trainer.create_initial_model(), client, round=2),
         )
 
 
 @pytest.mark.parametrize("clip", [pytest.param(None, marks=pytest.mark.full), 0.7])
-@pytest.mark.parametrize("kernel", ["stack", "vmap"])
+@pytest.mark.parametrize("kernel", full_except(["stack", "vmap"], "stack"))
 @pytest.mark.parametrize(("name", "given"), CASES, ids=str)
-def test_a_lane_equals_the_plain_loop(name: str, given: dict[str, Any], kernel: str, clip: float | None) -> None:
+def test_batched_training_equals_sequential_training(
+    name: str, given: dict[str, Any], kernel: str, clip: float | None
+) -> None:
     model, shape, lane = MODELS[kernel]
     work = LocalWork(
         **{"optimizer": name, "batch_size": 4, "lr": 0.05, "lane": lane, "local_epochs": 2, "eps": 1e-3, **given}
@@ -112,7 +115,7 @@ def test_a_lane_equals_the_plain_loop(name: str, given: dict[str, Any], kernel: 
 
 @pytest.mark.parametrize("kernel", MODELS)
 @pytest.mark.parametrize("name", optimizers.catalogue())
-def test_what_an_optimizer_kept_goes_on(name: str, kernel: str) -> None:
+def test_stored_optimizer_state_carries_over_to_the_next_round(name: str, kernel: str) -> None:
     model, shape, lane = MODELS[kernel]
     data, clients = ragged(shape, np.array([3, 4, 2])), np.arange(3)
     work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=lane, local_steps=1, **OPTIONS[name][0])
@@ -127,7 +130,7 @@ def test_what_an_optimizer_kept_goes_on(name: str, kernel: str) -> None:
 
 
 @pytest.mark.parametrize("kernel", ["stack", "sequential"])
-def test_clients_with_other_numbers_of_steps_behind_them_share_a_lane(kernel: str) -> None:
+def test_clients_with_different_step_counts_train_together(kernel: str) -> None:
     model, shape, lane = MODELS[kernel]
     data = ragged(shape)
     work = LocalWork(optimizer="adam", batch_size=4, lr=0.05, lane=lane, eps=1e-3)
@@ -159,8 +162,8 @@ def test_a_clipped_step_has_the_length_it_is_clipped_to() -> None:
     )
 
 
-def test_the_proximal_pull_is_clipped_and_weight_decay_is_not() -> None:
-    # from 2 towards 2: no gradient but the pull's and the decay's, after a first step from 0 to 2
+def test_the_proximal_term_is_clipped_and_weight_decay_is_not() -> None:
+    # One client with the optimum 2 starts at 0.
     data = QuadraticData(np.array([[2.0]]), np.array([1.0]), 0.0)
 
     def moved(**given: Any) -> float:
@@ -204,7 +207,7 @@ def test_a_schedule_by_step_counts_the_steps_of_each_round() -> None:
     ],
     ids=str,
 )
-def test_every_option_moves_the_result(optimizer: str, option: dict[str, Any], lane: int) -> None:
+def test_every_optimizer_option_changes_the_result(optimizer: str, option: dict[str, Any], lane: int) -> None:
     given = {"momentum": 0.5} if "nesterov" in option else {}
     work = LocalWork(batch_size=4, lane=lane, optimizer=optimizer, **given)
     usual, other = (train(Linear(), one, ragged((6,)), EVERYONE) for one in (work, replace(work, **option)))

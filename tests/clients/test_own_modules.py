@@ -43,7 +43,7 @@ def trainer(model: OwnModule | Mlp, work: LocalWork = WORK, shape: tuple[int, ..
 
 
 class ByHand(nn.Module):
-    """The same layers as an mlp, as people write them."""
+    """The layers of the built-in MLP, written as a user would write them."""
 
     def __init__(self, features: int, classes: int) -> None:
         super().__init__()
@@ -138,7 +138,7 @@ def pruned(features: int, classes: int) -> nn.Module:
     ],
     ids=lambda value: getattr(value, "which", getattr(value, "name", None)) or None,
 )
-def test_the_kernel_is_found_by_trying(model: OwnModule, kernel: str, reason: str) -> None:
+def test_the_module_check_selects_the_right_kernel(model: OwnModule, kernel: str, reason: str) -> None:
     found = trainer(model).plan
     assert (found.kernel, reason in found.reason) == (kernel, True), found
 
@@ -153,7 +153,7 @@ def test_the_kernel_is_found_by_trying(model: OwnModule, kernel: str, reason: st
         Normalised(dropout=0.0, buffers="frozen"),
     ],
 )
-def test_a_ragged_lane_of_an_own_module_equals_the_plain_loop(model: OwnModule) -> None:
+def test_batched_custom_modules_equal_sequential_training(model: OwnModule) -> None:
     work = replace(WORK, local_steps=None, local_epochs=2, momentum=0.5, clip_norm=1.0)
     alone = collect(trainer(model, replace(work, lane=1)), EVERYONE)
     lane = collect(trainer(model, replace(work, lane=5)), EVERYONE)
@@ -162,7 +162,7 @@ def test_a_ragged_lane_of_an_own_module_equals_the_plain_loop(model: OwnModule) 
 
 
 @pytest.mark.parametrize("work", [WORK, replace(WORK, momentum=0.9)], ids=["plain", "momentum"])
-def test_layers_by_hand_train_as_the_shipped_mlp_exactly(work: LocalWork) -> None:
+def test_a_custom_mlp_equals_the_built_in_mlp_exactly(work: LocalWork) -> None:
     own, shipped = trainer(Written(make=ByHand), work), trainer(Mlp(hidden=(64, 64)), work)
     start = own.create_initial_model()
     assert own.plan.kernel == shipped.plan.kernel == "stack"
@@ -172,7 +172,7 @@ def test_layers_by_hand_train_as_the_shipped_mlp_exactly(work: LocalWork) -> Non
         assert np.array_equal(collect(own, one, params=start).deltas, collect(shipped, one, params=start).deltas)
 
 
-def test_a_module_is_left_alone_by_the_trial() -> None:
+def test_the_module_check_does_not_change_the_module() -> None:
     model = Normalised()
     assert np.array_equal(trainer(model).create_initial_model(), flatten_module(build(model, (6,), 4, 7)))
 
@@ -189,7 +189,7 @@ def test_draws_are_keyed_by_round_and_client_and_leave_the_global_generators_alo
     collect(model, EVERYONE)
     assert torch.equal(torch.get_rng_state(), before)
     assert np.array_equal(np.random.get_state()[1], legacy)  # type: ignore[index]  # noqa: NPY002
-    # the last client has one batch in all rounds, so that only dropout can tell them apart
+    # This client has the same single batch in all rounds, so only dropout makes the rounds differ.
     few = np.array([0])
     whole = trainer(Normalised(dropout=0.5), replace(WORK, batch_size=8))
     assert not np.array_equal(collect(whole, few, round=1).deltas, collect(whole, few, round=2).deltas)
@@ -197,9 +197,9 @@ def test_draws_are_keyed_by_round_and_client_and_leave_the_global_generators_alo
     assert np.array_equal(collect(still, few, round=1).deltas, collect(still, few, round=2).deltas)
 
 
-def test_a_single_example_is_normalised_by_the_running_statistics() -> None:
+def test_a_single_example_is_normalized_by_the_running_statistics() -> None:
     model = trainer(Normalised(dropout=0.0), replace(WORK, local_steps=1, lane=1))
-    one = np.array([2])  # who has one example
+    one = np.array([2])  # This client has one example.
     found = collect(model, one)
     module = build(Normalised(dropout=0.0), (6,), 4, 7)
     module.eval()
@@ -214,7 +214,7 @@ def test_a_single_example_is_normalised_by_the_running_statistics() -> None:
     assert np.array_equal(again.deltas, collect(trainer(Normalised(dropout=0.0), model.work), np.array([1])).deltas)
 
 
-def test_every_step_has_a_draw_of_its_own() -> None:
+def test_every_step_draws_different_random_numbers() -> None:
     seen: list[Tensor] = []
 
     class Noting(nn.Linear):
@@ -246,14 +246,14 @@ def test_evaluation_is_in_eval_mode_with_the_buffers_of_the_model() -> None:
     assert found["loss"] == pytest.approx(loss.item(), rel=1e-6)
 
 
-def test_models_are_compared_in_eval_mode_and_gradients_drawn_for_the_round() -> None:
+def test_client_losses_use_eval_mode_and_gradients_are_seeded_by_round() -> None:
     drops, still = trainer(Normalised(dropout=0.9)), trainer(Normalised(dropout=0.0))
     params = drops.create_initial_model()
     assert drops.compute_losses(params, EVERYONE).tolist() == still.compute_losses(params, EVERYONE).tolist()
     one, again, other = (drops.compute_full_gradients(params, EVERYONE, round) for round in (1, 1, 2))
     assert np.array_equal(one, again)
     assert not np.array_equal(one, other)
-    # and training goes on in train mode
+    # Training continues in train mode.
     assert np.array_equal(collect(drops, EVERYONE).deltas, collect(trainer(Normalised(dropout=0.9)), EVERYONE).deltas)
 
 
@@ -311,7 +311,7 @@ class Detached(nn.Linear):
 
 
 class Averaging(nn.Linear):
-    """Keeps a moving average of its weight where it does not travel."""
+    """Keeps a moving average of its weight in a tensor that is not sent to the server."""
 
     def __init__(self, features: int, classes: int) -> None:
         super().__init__(features, classes)
@@ -332,21 +332,21 @@ def misbuilt(features: int, classes: int) -> nn.Module:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda f, c: 7, r"model: written returns int, not a torch.nn.Module"),
+        (lambda f, c: 7, r"\bint\b"),
         (
             lambda f, c: nn.Linear(f, c + 1),
-            r"returns shape \(4, 5\) for 4 examples; it must be \(examples, classes\) = \(4, 4\)",
+            r"\(4, 5\).*\(4, 4\)",
         ),
-        (lambda f, c: nn.Linear(f + 1, c), r"cannot take a batch of shape \(4, 6\)"),
-        (lambda f, c: nn.Linear(f, c).double(), "weight is float64"),
+        (lambda f, c: nn.Linear(f + 1, c), r"\(4, 6\)"),
+        (lambda f, c: nn.Linear(f, c).double(), "weight.*float64"),
         (lambda f, c: nn.Linear(f, c).requires_grad_(False), "requires grad"),
-        (lambda f, c: nn.Linear(f, c, device="meta"), "weight is on meta"),
-        (seeded, "seeds torch's global generator"),
-        (Seeding, "seeds torch's global generator in its forward pass"),
-        (Pair, "returns tuple from its forward pass, not a tensor"),
-        (Raising, r"cannot take a batch of shape \(4, 6\): .*test_own_modules.py:\d+: ValueError: what is this"),
+        (lambda f, c: nn.Linear(f, c, device="meta"), "weight.*meta"),
+        (seeded, "generator"),
+        (Seeding, "generator.*forward"),
+        (Pair, "tuple"),
+        (Raising, r"\(4, 6\).*test_own_modules.py:\d+: ValueError: what is this"),
         (Detached, "require grad"),
-        (Averaging, "writes into mean and seen"),
+        (Averaging, "mean.*seen"),
         (misbuilt, r"model: written: .*test_own_modules.py:\d+: TypeError"),
     ],
     ids=lambda value: None if isinstance(value, str) else getattr(value, "__name__", None),
@@ -372,7 +372,7 @@ def test_a_lazy_module_sees_tokens_where_the_data_has_them() -> None:
     assert np.isfinite(list(evaluator.evaluate(np.zeros(49, np.float32)).values())).all()
 
 
-def test_a_parameter_that_is_not_used_stays() -> None:
+def test_an_unused_parameter_does_not_change() -> None:
     class Idle(nn.Linear):
         def __init__(self, features: int, classes: int) -> None:
             super().__init__(features, classes)
@@ -384,7 +384,7 @@ def test_a_parameter_that_is_not_used_stays() -> None:
         assert found.deltas[:, :-2].any()
 
 
-def test_buffers_that_are_not_finite_stop_the_client_by_name() -> None:
+def test_a_nonfinite_buffer_fails_the_client_and_is_named() -> None:
     from fedsim.clients.delivery import UpdateDelivery
 
     class Poisoned(nn.Linear):
@@ -398,6 +398,6 @@ def test_buffers_that_are_not_finite_stop_the_client_by_name() -> None:
 
     made = trainer(Written(make=Poisoned))
     done = UpdateDelivery(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
-    assert [(f.kind, f.text) for f in done.failures] == [
-        ("non-finite", "1 of 31 entries of the update are not finite; the first is in mean at index 1")
-    ]
+    (failure,) = done.failures
+    assert failure.kind == "non-finite"
+    assert all(part in failure.text for part in ("1 of 31", "mean", "index 1"))

@@ -48,20 +48,20 @@ def chosen(config: Model, shape: tuple[int, ...], work: LocalWork = WORK, device
     ],
     ids=lambda value: getattr(value, "name", str(value)),
 )
-def test_auto_is_a_formula_of_model_and_device_type(
+def test_the_automatic_lane_size_depends_on_model_and_device_type(
     config: Model, shape: tuple[int, ...], device: str, kernel: str, lane: int
 ) -> None:
     found = chosen(config, shape, device=device)
     assert (found.kernel, found.lane) == (kernel, lane)
 
 
-def test_a_lane_of_one_is_the_plain_loop() -> None:
+def test_lane_size_one_selects_the_sequential_kernel() -> None:
     for device in ("cpu", "cuda"):
         found = chosen(Linear(), (60,), replace(WORK, lane=1), device)
         assert (found.kernel, found.lane) == ("sequential", 1)
 
 
-def test_a_given_lane_is_kept_whatever_the_model() -> None:
+def test_an_explicit_lane_size_applies_to_any_model() -> None:
     assert chosen(Linear(), (60,), replace(WORK, lane=7)).lane == 7
     assert chosen(Cnn(), (3, 8, 8), replace(WORK, lane=7)) == KernelChoice("vmap", 7, "client.lane is 7")
 
@@ -73,12 +73,12 @@ def test_lane_bytes_and_the_batch_bound_the_lane() -> None:
     assert chosen(Mlp(), (64,), replace(WORK, batch_size=200)).lane < usual.lane
 
 
-def test_what_the_backward_pass_keeps_is_counted_once_and_without_parameters() -> None:
+def test_saved_activations_are_counted_once_and_without_parameters() -> None:
     # the input (784) and the hidden layer after ReLU (200), which two operations keep
     assert measure_saved_activation_bytes(build(Mlp(hidden=(200,)), (784,), 10), (784,)) == 4 * (784 + 200)
 
 
-def test_a_lane_holds_at_least_one_and_at_most_the_longest() -> None:
+def test_the_lane_size_is_between_one_and_the_maximum() -> None:
     assert (count_fitting(10, 100), count_fitting(100, 30), count_fitting(1 << 60, 1)) == (1, 3, LONGEST)
 
 
@@ -89,13 +89,13 @@ def test_the_choice_is_reported_in_one_line() -> None:
 
 
 @pytest.mark.parametrize("work", [LocalWork(batch_size=4, local_epochs=2), LocalWork(batch_size=4, local_steps=3)])
-def test_the_predicted_cost_is_what_is_gone_through(work: LocalWork) -> None:
+def test_the_predicted_cost_equals_the_processed_examples(work: LocalWork) -> None:
     trainer = Trainer(Linear(), work, ragged((6,)), seed=1)
     everyone = np.arange(len(COUNTS))
     assert trainer.predict_cost(everyone).tolist() == collect(trainer, everyone).examples.tolist()
 
 
-def test_lanes_are_cut_in_the_order_of_the_clients() -> None:
+def test_lanes_follow_the_order_of_the_clients() -> None:
     trainer = Trainer(Linear(), LocalWork(lane=3), ragged((6,)), seed=1)
     lanes = [lane.clients.tolist() for lane in trainer.train_lanes(trainer.create_initial_model(), np.arange(7), 1)]
     assert lanes == [[0, 1, 2], [3, 4, 5], [6]]

@@ -47,7 +47,7 @@ def shifted(one: Trainer, scale: float = 0.5, pull: float = 0.0, rate: float = 1
 
 @each_kernel
 @pytest.mark.parametrize("work", WORKS)
-def test_a_shift_of_zero_changes_no_result(kernel: str, work: str) -> None:
+def test_a_zero_correction_changes_no_result(kernel: str, work: str) -> None:
     one = trainer(kernel, **WORKS[work])
     plain, zero = collect(one, EVERYONE), collect(one, EVERYONE, given=shifted(one, 0.0))
     assert zero.deltas.tobytes() == plain.deltas.tobytes()
@@ -55,7 +55,7 @@ def test_a_shift_of_zero_changes_no_result(kernel: str, work: str) -> None:
 
 @each_kernel
 @pytest.mark.parametrize("work", WORKS)
-def test_lanes_shift_as_the_plain_loop_does(kernel: str, work: str) -> None:
+def test_batched_and_sequential_kernels_apply_the_same_correction(kernel: str, work: str) -> None:
     lane, loop = trainer(kernel, **WORKS[work]), trainer(kernel, lane=1, **WORKS[work])
     got, wanted = (collect(one, EVERYONE, given=shifted(one)).deltas for one in (lane, loop))
     norms = np.linalg.norm(wanted, axis=1)
@@ -64,21 +64,21 @@ def test_lanes_shift_as_the_plain_loop_does(kernel: str, work: str) -> None:
 
 
 @each_kernel
-def test_a_pull_is_fedprox_exactly(kernel: str) -> None:
+def test_the_strategys_proximal_term_equals_fedprox_exactly(kernel: str) -> None:
     pulled, proximal = trainer(kernel), trainer(kernel, proximal_mu=0.3)
     one = collect(pulled, EVERYONE, given=lambda clients: Given(pull=0.3))
     assert one.deltas.tobytes() == collect(proximal, EVERYONE).deltas.tobytes()
 
 
 @each_kernel
-def test_a_factor_of_the_rate_is_that_rate(kernel: str) -> None:
+def test_a_learning_rate_factor_equals_a_scaled_learning_rate(kernel: str) -> None:
     half, slow = trainer(kernel, lr=0.5), trainer(kernel, lr=0.25)
     one = collect(half, EVERYONE, given=lambda clients: Given(rate=0.5))
     assert one.deltas.tobytes() == collect(slow, EVERYONE).deltas.tobytes()
 
 
 @each_kernel
-def test_a_client_that_starts_elsewhere_tells_its_way_from_the_model(kernel: str) -> None:
+def test_an_update_from_another_start_is_relative_to_the_global_model(kernel: str) -> None:
     one = trainer(kernel)
     model = one.create_initial_model()
     elsewhere = model + np.random.default_rng(6).standard_normal((len(COUNTS), len(model))).astype(np.float32)
@@ -88,7 +88,7 @@ def test_a_client_that_starts_elsewhere_tells_its_way_from_the_model(kernel: str
 
 
 @each_kernel
-def test_the_gradient_at_a_model_is_that_of_all_examples(kernel: str) -> None:
+def test_the_full_gradient_covers_all_examples(kernel: str) -> None:
     one, (model, shape, _) = trainer(kernel, weight_decay=0.5), KERNELS[kernel]
     work = LocalWork(local_epochs=1, batch_size=20, lr=0.01, weight_decay=0.5)
     whole = Trainer(model, work, ragged(shape), seed=7)
@@ -105,6 +105,6 @@ MOMENTUM: dict[str, tuple[dict[str, Any], list[float]]] = {
 
 
 @pytest.mark.parametrize("form", MOMENTUM)
-def test_the_way_of_some_steps_is_that_of_a_gradient_of_one(form: str) -> None:
+def test_the_effective_step_size_includes_momentum(form: str) -> None:
     work, ways = MOMENTUM[form]
     assert trainer("stack", lr=2.0, **work).compute_effective_step_size(1, np.array([0, 1, 3])).tolist() == ways

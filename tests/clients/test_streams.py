@@ -23,7 +23,7 @@ from fedsim.models import Model
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
 from fedsim.models.point import Point
-from tests.clients.fakes import collect, ragged
+from tests.clients.fakes import collect, full_except, ragged
 
 MODELS: dict[str, tuple[Model, tuple[int, ...]]] = {
     "linear": (Linear(), (6,)),
@@ -31,13 +31,13 @@ MODELS: dict[str, tuple[Model, tuple[int, ...]]] = {
     "small": (Mlp(hidden=(8, 5)), (2, 3)),
     "even": (Mlp(hidden=(64,)), (64,)),
 }
-"""Products of many sizes, at which operands lie aligned and not."""
+"""Models whose matrix products have many sizes, with aligned and unaligned operands."""
 AMOUNTS: dict[str, dict[str, Any]] = {"steps": {"local_steps": 3}, "epochs": {"local_epochs": 2}}
-PULLED = {"proximal_mu": 0.1, "weight_decay": 0.01, "momentum": 0.5}
+REGULARIZED = {"proximal_mu": 0.1, "weight_decay": 0.01, "momentum": 0.5}
 CLIENTS = 40
 
 
-def lanes_of(trainer: Trainer, draw: np.random.Generator, room: int, rounds: int = 2) -> list[Lane]:
+def lanes_of(trainer: Trainer, draw: np.random.Generator, capacity: int, rounds: int = 2) -> list[Lane]:
     """Return lanes of 1 to 8 clients of one run, from its own parameters, in one of the first rounds."""
     params = trainer.create_initial_model() + np.float32(0.01) * draw.standard_normal(trainer.layout.size).astype(
         np.float32
@@ -47,7 +47,7 @@ def lanes_of(trainer: Trainer, draw: np.random.Generator, room: int, rounds: int
         clients = np.sort(draw.choice(CLIENTS, draw.integers(1, 9), replace=False))
         assert trainer.cutter is not None, "a stack has no buffers"
         (lane,) = trainer.cutter.split_into_lanes(params, clients, int(draw.integers(1, rounds + 1)))
-        found.append(Lane(lane.kernel, lane.params, lane.clients, lane.round, room))
+        found.append(Lane(lane.kernel, lane.params, lane.clients, lane.round, capacity))
     return found
 
 
@@ -57,7 +57,7 @@ def assert_same(got: LaneResult, wanted: LaneResult) -> None:
 
 
 def assert_as_alone(lanes: list[Lane]) -> None:
-    """Assert that every lane of a stream has the bits that it has when it trains by itself."""
+    """Assert that each joined lane gets bitwise the same result as when it trains separately."""
     results = LaneBatcher().train(lanes)
     for number, lane in enumerate(lanes):
         wanted = lane.train_separately(lane.training_inputs).at(np.arange(len(lane.clients)))
@@ -66,21 +66,21 @@ def assert_as_alone(lanes: list[Lane]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("room", [pytest.param(10, marks=pytest.mark.full), 200])
-@pytest.mark.parametrize("options", [{}, PULLED], ids=["plain", "pulled"])
+@pytest.mark.parametrize("capacity", [pytest.param(10, marks=pytest.mark.full), 200])
+@pytest.mark.parametrize("options", [{}, REGULARIZED], ids=["plain", "regularized"])
 @pytest.mark.parametrize("amount", AMOUNTS)
-@pytest.mark.parametrize("name", MODELS)
-def test_lanes_of_several_runs_in_one_stream_equal_each_alone(
-    name: str, amount: str, options: dict[str, Any], room: int
+@pytest.mark.parametrize("name", full_except(MODELS, "odd"))
+def test_joined_lanes_of_several_runs_equal_separate_lanes(
+    name: str, amount: str, options: dict[str, Any], capacity: int
 ) -> None:
-    draw = np.random.default_rng(len(name) + room)
+    draw = np.random.default_rng(len(name) + capacity)
     model, shape = MODELS[name]
     lanes: list[Lane] = []
     for batch_size in (4, 16):
         sets = [ragged(shape, draw.integers(low, 31, CLIENTS)) for low in (0, 30)]
         work = LocalWork(batch_size=batch_size, lr=0.1, **AMOUNTS[amount], **options)
         trainers = [Trainer(model, work, data, seed) for data in sets for seed in (1, 2)]
-        lanes += [lane for trainer in trainers for lane in lanes_of(trainer, draw, room)]
+        lanes += [lane for trainer in trainers for lane in lanes_of(trainer, draw, capacity)]
     assert_as_alone(lanes)
 
 
@@ -97,14 +97,14 @@ def test_lanes_of_clients_without_examples_join_those_of_other_runs() -> None:
     assert_as_alone(lanes)
 
 
-def test_runs_of_other_rates_share_no_step() -> None:
+def test_joined_runs_keep_their_own_learning_rates() -> None:
     draw = np.random.default_rng(5)
     data = ragged((6,), np.full(CLIENTS, 20))
     trainers = [Trainer(Linear(), LocalWork(lr=lr, local_steps=2), data, 1) for lr in (0.1, 0.01, 0.1)]
     assert_as_alone([lane for trainer in trainers for lane in lanes_of(trainer, draw, 100)])
 
 
-def test_lanes_that_are_shifted_pulled_or_start_elsewhere_equal_each_alone() -> None:
+def test_joined_lanes_keep_their_own_adjustments() -> None:
     draw = np.random.default_rng(4)
     trainer = Trainer(
         Mlp(hidden=(33, 7)), LocalWork(local_steps=3, batch_size=6), ragged((13,), np.full(CLIENTS, 9)), 1
@@ -121,7 +121,7 @@ def test_lanes_that_are_shifted_pulled_or_start_elsewhere_equal_each_alone() -> 
 
 
 @pytest.mark.parametrize("lane", [2, 5])
-def test_lanes_of_any_length_agree_where_batches_are_whole_vectors(lane: int) -> None:
+def test_lane_size_does_not_matter_if_batches_fill_simd_vectors(lane: int) -> None:
     data = ragged((13,), np.arange(16, 29))
     some, all_of_them = (
         Trainer(Mlp(hidden=(9,)), LocalWork(local_steps=3, batch_size=16, lane=length), data, 1)
@@ -131,7 +131,7 @@ def test_lanes_of_any_length_agree_where_batches_are_whole_vectors(lane: int) ->
     assert_same(got, wanted)
 
 
-def test_results_wait_no_longer_than_their_window(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_limit_on_pending_updates_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
     data = ragged((6,), np.full(CLIENTS, 20))
     trainer = Trainer(Linear(), LocalWork(local_steps=1), data, 1)
     monkeypatch.setattr("fedsim.clients.kernels.stream.WINDOW_BYTES", 4 * trainer.layout.size * 10)
@@ -139,7 +139,7 @@ def test_results_wait_no_longer_than_their_window(monkeypatch: pytest.MonkeyPatc
     assert_as_alone([lane for _ in range(4) for lane in lanes_of(trainer, draw, 100)])
 
 
-def test_a_stream_that_raises_says_so_where_its_lanes_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_is_raised_only_for_the_affected_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
     sets = [ragged((6,), np.full(CLIENTS, count)) for count in (20, 3)]
     trainers = [Trainer(Linear(), LocalWork(local_steps=1), data, 1) for data in sets]
     draw = np.random.default_rng(2)
@@ -161,9 +161,9 @@ def test_a_stream_that_raises_says_so_where_its_lanes_are_asked_for(monkeypatch:
 
 
 @pytest.mark.parametrize(("broad", "sizes"), [(1, (5, 33, 1, 16)), (7, (3, 9, 2)), (16, (1, 2, 4))])
-def test_what_a_lane_has_left_over_is_known(broad: int, sizes: tuple[int, ...]) -> None:
+def test_the_joined_softmax_equals_separate_softmaxes(broad: int, sizes: tuple[int, ...]) -> None:
     vector = softmaxes.detect_simd_width()
-    assert vector is not None, "this processor's softmax is known"
+    assert vector is not None, "the SIMD width of this processor is detected"
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     front = torch.randn((10, len(lanes), broad), generator=torch.Generator().manual_seed(3)).mul_(4)
     together = softmaxes.log_softmax(front, softmaxes.find_simd_remainder(lanes, broad, vector), vector)
@@ -171,8 +171,10 @@ def test_what_a_lane_has_left_over_is_known(broad: int, sizes: tuple[int, ...]) 
     assert torch.equal(together, torch.cat(alone, dim=1))
 
 
-def company(kernel: Any, params: npt.NDArray[np.float32], clients: npt.NDArray[np.int64]) -> None:
-    """Assert that some clients in any cut of a lane end with the same bits as all of them together."""
+def assert_independent_of_grouping(
+    kernel: Any, params: npt.NDArray[np.float32], clients: npt.NDArray[np.int64]
+) -> None:
+    """Assert that clients get bitwise the same results in small groups as when all of them train together."""
     together = kernel.train(params, clients, 2).at(np.arange(len(clients)))
     for size in (1, 2, 3, 5):
         for first in range(0, len(clients), size):
@@ -180,13 +182,13 @@ def company(kernel: Any, params: npt.NDArray[np.float32], clients: npt.NDArray[n
             assert_same(kernel.train(params, clients[here], 2), together.at(here))
 
 
-def test_the_plain_loop_trains_each_client_alike_in_any_company() -> None:
+def test_the_sequential_kernel_does_not_depend_on_grouping() -> None:
     trainer = Trainer(Mlp(hidden=(8, 5)), LocalWork(lane=1, local_epochs=2, batch_size=4), ragged((2, 3)), 7)
-    company(trainer._kernel, trainer.create_initial_model(), np.arange(7))
+    assert_independent_of_grouping(trainer._kernel, trainer.create_initial_model(), np.arange(7))
 
 
-def test_quadratics_train_alike_in_any_company() -> None:
+def test_the_quadratic_kernel_does_not_depend_on_grouping() -> None:
     draw = np.random.default_rng(0)
     data = QuadraticData(draw.standard_normal((11, 5)), draw.random(11) + 0.5, 0.3)
     trainer = Trainer(Point(init=(0.5,) * 5), LocalWork(local_steps=4, momentum=0.5), data, 7)
-    company(trainer._kernel, trainer.create_initial_model(), np.arange(11))
+    assert_independent_of_grouping(trainer._kernel, trainer.create_initial_model(), np.arange(11))

@@ -22,7 +22,7 @@ from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, ScenarioError
 from fedsim.models.modules.building import build
-from tests.clients.fakes import COUNTS, collect, ragged
+from tests.clients.fakes import COUNTS, collect, full_except, ragged
 from tests.clients.test_own_modules import Written
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.*", "ignore:.*[Ss]parse.*")
@@ -255,7 +255,7 @@ def test_each_construct_trains_as_in_a_plain_loop(construct: Construct, caplog: 
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(16, 200))])
+@pytest.mark.parametrize("seed", full_except(range(200), 0, 1, 2, 3))
 def test_random_modules_train_as_in_a_plain_loop(seed: int) -> None:
     stream = random.Random(seed)
     # Most constructs force the sequential kernel, so half of the modules use only those that can be batched.

@@ -13,18 +13,21 @@ pytestmark = [pytest.mark.usefixtures("data_files"), pytest.mark.filterwarnings(
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GOSSIP = {"name": "gossip", "preset": "corrected", "topology": {"kind": "ring"}}
-FULL_ONLY = (
-    *("model cnn", "model resnet18-gn", "model transformer-tiny", "model lenet, lane 1", "model embedding-gru, lane 1"),
-    *("example lora_tiny", "example fedins", "example my_model", "example my_data", "gossip, text"),
-    *("custom lstm, fisher", "work zeroth_order, dropout", "strategy fisher, custom", "custom attention"),
-)
-"""The cases that take longest."""
+GATE = {
+    *("kernel stack, epochs of unequal length", "kernel vmap", "kernel sequential", "kernel quadratic"),
+    *("model lenet, lane auto", "model embedding-gru, lane auto", "model linear-regression, mse"),
+    *("augmentation, lane auto", "scaffold, lane auto", "strategy fisher", "clip_update and server noise"),
+    *("uplink topk", "buffered server, lanes of several versions", "evaluation per client", "gossip"),
+    *("custom batch norm, buffers average", "custom dropout", "custom work that keeps tensors", "work zeroth_order"),
+    *("custom loss with class weights", "custom metric with a buffer"),
+}
+"""One case for each feature. The others run in `./check --full`."""
 CASES = []
 
 
 def add(name, client=None, *, source=None, random=False, idle=False, **sections):
     """Add a case. A `random` model draws other numbers on a GPU; an `idle` case does not compute there."""
-    marks = [pytest.mark.full] if name.startswith(FULL_ONLY) else []
+    marks = [] if name in GATE else [pytest.mark.full]
     CASES.append(pytest.param(source or scenario(client, **sections), random, idle, id=name, marks=marks))
 
 
@@ -134,6 +137,10 @@ add("custom metric with a buffer", task={"metrics": ["accuracy", ref("WeightedHi
 add("gossip, custom metric with a buffer", strategy=GOSSIP, task={"metrics": ["accuracy", ref("WeightedHits")]})
 for name in ("my_model", "lora_tiny", "fedins", "my_data", "my_strategy", "scaffold_by_hand", "flower_client"):
     add(f"example {name}", source=EXAMPLES / name / "scenario.yaml", random=name in ("my_model", "flower_client"))
+
+
+def test_every_gate_case_exists():
+    assert {case.id for case in CASES} >= GATE
 
 
 @pytest.mark.parametrize(("source", "random", "idle"), CASES)

@@ -75,7 +75,7 @@ def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
-def test_number_formats_have_the_results_of_the_cpu(dtype):
+def test_storage_formats_give_the_same_results_as_on_the_cpu(dtype):
     number_format, clients = formats.StorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
     rows = ROWS * np.array([[1], [0], [1e-20], [1e20]], np.float32)
     stored = number_format.encode(ArrayDevice("cuda").put(rows), clients, 2)

@@ -147,7 +147,7 @@ def test_a_strict_resume_rejects_another_gpu_model_and_loses_nothing(monkeypatch
     folder = Path(run(scenario(checkpoint={"every": 3}))["folder"])
     before = {name: (folder / name).read_bytes() for name in ("params.npz", "rounds.csv", "scenario.yaml")}
     monkeypatch.setenv("SIMULATED_CUDA_NAME", "Another GPU")
-    with pytest.raises(ScenarioError, match=r"device was Simulated GPU, is Another GPU"):
+    with pytest.raises(ScenarioError, match=r"device.*Simulated GPU.*Another GPU"):
         fedsim.resume(folder, rounds=4, strict=True)
     assert {name: (folder / name).read_bytes() for name in before} == before
     assert summaries(folder)[0]["status"] == "completed"
@@ -155,19 +155,22 @@ def test_a_strict_resume_rejects_another_gpu_model_and_loses_nothing(monkeypatch
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("client", [{}, {"work": ref("Keeps")}], ids=["built in", "custom state"])
+@pytest.mark.parametrize(
+    "client", [pytest.param({}, marks=pytest.mark.full), {"work": ref("Keeps")}], ids=["built in", "custom state"]
+)
 def test_a_gpu_run_resumes_on_the_cpu_after_its_device_is_edited(client, monkeypatch):
     source = scenario(client, strategy={"name": "fedstale"}, checkpoint={"every": 1})
     whole, file = run(source, rounds=3), Path(run(source, rounds=2)["folder"], "scenario.yaml")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     file.write_text(file.read_text().replace("device: cuda", "device: cpu"))
-    with pytest.raises(ScenarioError, match="device was"):
+    with pytest.raises(ScenarioError, match=r"device.*cpu"):
         fedsim.resume(file.parent, rounds=3, strict=True)
     resumed = fedsim.resume(file.parent, rounds=3).summary
     assert resumed["machine"]["device"] == "cpu"
     assert abs(parameters(resumed) - parameters(whole)).max() < 1e-4
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("quick_studies")
 def test_the_runs_of_a_study_equal_single_runs(command):
     source = scenario(engine={"nodes": 2})

@@ -20,16 +20,16 @@ def assert_agrees_with_the_cpu(source, tolerance=1e-4):
     ("method", "sections"),
     [*((method, STALE) for method in ("fedit", "ffa", "rolora", "fedex", "fedsa")), ("rolora", COMPRESSED)],
 )
-def test_a_lora_method(method, sections):
+def test_lora_methods_agree_with_the_cpu(method, sections):
     model = own("tanh", lora={"rank": 2, "targets": "all-linear", "method": method})
     assert_agrees_with_the_cpu(scenario({"lr_decay": 0.9}, model=model, memory={"of": "gradient"}, **sections))
 
 
-def test_accumulation_with_checkpointing():
+def test_accumulation_with_checkpointing_agrees_with_the_cpu():
     assert_agrees_with_the_cpu(scenario({"accumulate": 2, "gradient_checkpointing": True}, model=own("norm")))
 
 
-def test_bfloat16():
+def test_bfloat16_training_agrees_with_the_cpu():
     source = scenario({"precision": "bfloat16"})
     assert_agrees_with_the_cpu(source, 2**-8)  # One rounding step of bfloat16 at 1.
     assert np.abs(parameters(run(source)) - parameters(run(scenario({"lane": 1})))).max() > 1e-5

@@ -1,4 +1,4 @@
-"""What a lane costs on a GPU, and the errors when the GPU is too small."""
+"""The GPU memory that batched training needs, and the errors when the GPU is too small."""
 
 import gc
 import re
@@ -48,7 +48,7 @@ def test_a_lane_synchronizes_at_most_twice():
     ("client", "model", "data", "lane_bytes"),
     [
         pytest.param({}, WIDE, BASE["data"], 16 << 20, id="mlp"),
-        pytest.param(ADAM, WIDE, BASE["data"], 32 << 20, id="mlp, adam"),
+        pytest.param(ADAM, WIDE, BASE["data"], 32 << 20, id="mlp, adam", marks=pytest.mark.full),
         pytest.param({"momentum": 0.9, "clip_norm": 1.0}, WIDE, BASE["data"], 24 << 20, id="mlp, momentum, clipping"),
         pytest.param({"batch_size": 16}, {"name": "cnn"}, IMAGES, 16 << 20, id="cnn"),
         pytest.param(
@@ -79,7 +79,7 @@ def test_the_default_lane_follows_the_size_of_the_gpu(monkeypatch):
         pytest.param(10_000, scenario(), id="data"),
         pytest.param(2_000_000, scenario(model=WIDE), id="lane"),
         pytest.param(10_000, scenario({"lane": 1}, model=WIDE), id="model"),
-        pytest.param(2_000_000, scenario(strategy={"name": "fisher"}), id="fisher"),
+        pytest.param(2_000_000, scenario(strategy={"name": "fisher"}), id="fisher", marks=pytest.mark.full),
         pytest.param(2_000_000, scenario({"work": ref("Hungry")}, on_client_error="drop"), id="custom training"),
     ],
 )

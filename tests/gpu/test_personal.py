@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from tests.clients.fakes import full_except
 from tests.gpu.test_residency import last_round
 from tests.personal.scenarios import METHODS, NORMALIZED, digits, read_client_models, ref, run_file
 
@@ -15,10 +16,9 @@ CASES = {
     "fedper with fisher": digits("fedper", strategy={"name": "fisher"}),
     "custom": digits(ref("Average")),
 }
-USUAL = ("fedper with scaffold", "ditto with buffers", "adaptive apfl", "custom")
 
 
-@pytest.mark.parametrize("name", [one if one in USUAL else pytest.param(one, marks=pytest.mark.full) for one in CASES])
+@pytest.mark.parametrize("name", full_except(CASES, "fedper with scaffold", "custom"))
 def test_the_gpu_agrees_with_the_cpu(name, tmp_path):
     scenario = CASES[name]
     if "dropout" in scenario["model"]:  # The two devices draw different random numbers.
@@ -28,9 +28,7 @@ def test_the_gpu_agrees_with_the_cpu(name, tmp_path):
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize(
-    "method", ["ditto", *(pytest.param(one, marks=pytest.mark.full) for one in ("lg", "apfl", "pfedme"))]
-)
+@pytest.mark.parametrize("method", full_except(["ditto", "lg", "apfl", "pfedme"], "ditto"))
 def test_no_state_of_a_client_is_transferred(method):
     source = digits(method, participation={"kind": "full"}, model={"name": "mlp", "hidden": [200]})
     few, many = (last_round(source, data__clients=count, engine__nodes=1) for count in (2, 10))

@@ -28,13 +28,13 @@ def test_hosts_that_share_a_gpu_equal_one_host_and_a_strict_resume_checks_their_
     assert len(shared["engine"]["hosts"]) == 2
     assert shared["params_sha256"] == run(scenario(**DROPOUT))["params_sha256"]
     monkeypatch.setenv("SIMULATED_CUDA_NAME", "Another GPU")
-    with pytest.raises(fedsim.core.ScenarioError, match="device was"):
+    with pytest.raises(fedsim.core.ScenarioError, match=r"device.*Another GPU"):
         fedsim.resume(shared["folder"], rounds=4, strict=True)
 
 
 @pytest.mark.full
 @pytest.mark.simulated
-def test_halves_spread_over_two_gpus_and_plan_for_half_the_memory(monkeypatch):
+def test_hosts_with_half_a_gpu_spread_out_and_plan_for_half_the_memory(monkeypatch):
     monkeypatch.setenv("SIMULATED_CUDA_COUNT", "2")
     monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
     monkeypatch.setenv("SIMULATED_CUDA_NAME", "GPU {visible}")

@@ -9,6 +9,7 @@ import pytest
 from benchmarks.gpu_overhead import WORKLOAD
 from fedsim.clients import device
 from fedsim.clients.evaluation import Evaluator
+from tests.clients.fakes import full_except
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import own, parameters, run, scenario
 
@@ -30,7 +31,7 @@ def mlp_data(tmp_path_factory):
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("strategy", ["fedavg", pytest.param("fedstale", marks=pytest.mark.full), "scaffold"])
+@pytest.mark.parametrize("strategy", full_except(["fedavg", "fedstale", "scaffold"], "fedavg"))
 def test_transfers_of_the_mlp_are_small_and_do_not_grow_with_the_cohort(strategy, mlp_data):
     workload, path = mlp_data
     source = workload.scenario(path, 2, {"kind": "serial", "nodes": 4}) | {"strategy": {"name": strategy}}
@@ -60,9 +61,7 @@ CASES = {
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.full) if name == "fisher" else name for name in CASES]
-)
+@pytest.mark.parametrize("name", full_except(CASES, "mifa", "feddyn", "clipping", "int8"))
 def test_no_update_of_a_client_is_transferred(name):
     source = scenario(**CASES[name] | EVERYONE, model={"name": "mlp", "hidden": [200]}, engine={"kind": "serial"})
     few, many = (last_round(source, data__clients=count, engine__nodes=1) for count in (2, 10))
@@ -81,24 +80,7 @@ OTHERS = {
 }
 
 
-SIMILAR_TO_TEST_CASES = {
-    "fedexp",
-    "fedvarp",
-    "fisher",
-    "mifa",
-    "feddyn",
-    "amplified_scaffold",
-    "fedadmm",
-    "fedhyper",
-    "mime-lite",
-    "buffers",
-}
-
-
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=pytest.mark.full) if name in SIMILAR_TO_TEST_CASES else name for name in CASES | OTHERS],
-)
+@pytest.mark.parametrize("name", full_except(CASES | OTHERS, "adam", "int8", "probe", "faults", "ef14", "ifca"))
 def test_the_gpu_agrees_with_the_cpu(name):
     source = scenario(**(CASES | OTHERS)[name] | (EVERYONE if name == "scaffnew" else {}))
     gpu, cpu = run(source), run(source, "cpu")
@@ -114,7 +96,7 @@ def test_custom_hooks_receive_numpy_arrays(uplink):
     np.testing.assert_allclose(parameters(custom), parameters(built_in), atol=1e-6)
 
 
-@pytest.mark.parametrize("tier", ["ram", "disk"])
+@pytest.mark.parametrize("tier", full_except(["ram", "disk"], "disk"))
 def test_spilling_stored_updates_changes_no_result(tier, monkeypatch):
     source = scenario(strategy={"name": "fedstale", "correction": {"name": "scaffold"}}, memory={"tier": tier})
     resident = run(source)
@@ -137,6 +119,7 @@ def test_no_evaluation_runs_on_the_cpu(monkeypatch):
     assert set(devices) == {"cuda"}
 
 
+@pytest.mark.full
 def test_evaluation_and_probe_do_not_depend_on_the_number_of_hosts(monkeypatch):
     data = {"dataset": "digits", "clients": 40, "partition": {"kind": "iid"}}
     source = scenario(data=data, evaluate=PER_CLIENT, probe={"every": 2, "draws": 4}, client={"lane": 8}, rounds=2)

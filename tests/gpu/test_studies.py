@@ -1,4 +1,4 @@
-"""Studies on a GPU: one worker is the host of all runs, and it batches runs if their bits may change."""
+"""Studies on a GPU: one worker runs all runs, and it batches them if they need not be deterministic."""
 
 import json
 from pathlib import Path
@@ -45,11 +45,15 @@ def test_a_study_with_device_auto_is_planned_like_one_with_cuda(kind):
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize(("client", "saving"), [(None, 4), (UNEVEN, 1)], ids=["equal batches", "uneven batches"])
+@pytest.mark.parametrize(
+    ("client", "saving"),
+    [(None, 4), pytest.param(UNEVEN, 1, marks=pytest.mark.full)],
+    ids=["equal batches", "uneven batches"],
+)
+@pytest.mark.usefixtures("quick_studies")
 def test_nondeterministic_runs_are_batched(client, saving, monkeypatch):
-    monkeypatch.setattr(
-        workers, "list_python_objects", lambda scenario: True
-    )  # The runs stay in this process, with its counters.
+    # The runs stay in this process, with its counters.
+    monkeypatch.setattr(workers, "list_python_objects", lambda scenario: True)
     products = []
     for out, deterministic in (("exact", True), ("batched", False)):
         simulated_cuda.reset()

@@ -62,6 +62,6 @@ def read_metric(run, name):
     return run.rounds[run.rounds.metric == name].value.tolist()
 
 
-def assert_same_bits(run, other):
+def assert_identical_models(run, other):
     assert run.summary["params_sha256"] == other.summary["params_sha256"]
     np.testing.assert_array_equal(read_client_models(run), read_client_models(other))

@@ -53,7 +53,7 @@ def list_pairs():
 
 
 @pytest.mark.parametrize(("name", "method"), list_pairs())
-def test_combination_trains(name, method, tmp_path):
+def test_personalization_trains_with_each_other_feature(name, method, tmp_path):
     run = run_file(tmp_path, digits(method, **{"participation": BERNOULLI} | SECTIONS[name]))
     models = read_client_models(run)
     assert run.status == "completed"
@@ -62,7 +62,7 @@ def test_combination_trains(name, method, tmp_path):
     assert (sum(read_metric(run, "bytes_up")) == 0) == (method == "local")
 
 
-def test_the_methods_are_found():
+def test_the_catalog_lists_all_methods():
     assert sorted(catalogue()) == sorted(METHODS)
 
 
@@ -78,7 +78,7 @@ def test_the_methods_are_found():
         ("transformer-tiny", (5,), ("output.weight", "output.bias"), 2 * 5),
     ],
 )
-def test_default_patterns_of_shipped_models(name, shape, head, normalization):
+def test_default_private_layers_of_built_in_models(name, shape, head, normalization):
     module = build_module(list_models()[name](), shape, 3)
     whole = build_layout(module)
     fedper, lg = (find_segments(module, whole, catalogue()[method]()) for method in ("fedper", "lg"))

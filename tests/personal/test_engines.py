@@ -13,7 +13,8 @@ from fedsim.cli import main
 from fedsim.clients.kernels.stream import LaneResults
 from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
-from tests.personal.scenarios import METHODS, NORMALIZED, assert_same_bits, digits, ref, run_file
+from tests.clients.fakes import full_except
+from tests.personal.scenarios import METHODS, NORMALIZED, assert_identical_models, digits, ref, run_file
 
 RANDOM = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strategy": {"name": "fedstale"}, "rounds": 5}
 CASES = {
@@ -24,16 +25,12 @@ CASES = {
 }
 
 
-def list_cases(*usual):
-    return [name if name in usual else pytest.param(name, marks=pytest.mark.full) for name in CASES]
-
-
 def on_engine(scenario, engine):
     return scenario | {"engine": {"nodes": 2, **engine}}
 
 
-@pytest.mark.parametrize("method", [name for name in METHODS if name != "fedbn"])
-def test_lanes_of_several_nodes_give_the_same_bits_together_and_alone(method, tmp_path, monkeypatch):
+@pytest.mark.parametrize("method", full_except([name for name in METHODS if name != "fedbn"], "fedper", "lg", "ditto"))
+def test_joined_lanes_of_several_nodes_equal_separate_lanes(method, tmp_path, monkeypatch):
     client = {"local_steps": None, "local_epochs": 1, "batch_size": 100}
     strategy = {"name": {"fedper": "scaffold", "lg": "fedawe", "fedrep": "fisher"}.get(method, "fedavg")}
     scenario = digits(method, client, strategy=strategy, engine={"kind": "serial", "nodes": 3})
@@ -51,27 +48,30 @@ def test_lanes_of_several_nodes_give_the_same_bits_together_and_alone(method, tm
         "_train_next_lanes",
         lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].training_inputs)},
     )
-    assert_same_bits(together, run_file(tmp_path, scenario))
+    assert_identical_models(together, run_file(tmp_path, scenario))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", list_cases("fedper", "local in every round"))
-def test_worker_processes(name, tmp_path, quick_hosts):
+@pytest.mark.parametrize("name", full_except(CASES, "local in every round"))
+def test_worker_processes_equal_the_serial_engine(name, tmp_path, quick_hosts):
     hosted = run_file(tmp_path, on_engine(CASES[name], {"kind": "processes", "hosts": 2}))
-    assert_same_bits(hosted, run_file(tmp_path, CASES[name]))
+    assert_identical_models(hosted, run_file(tmp_path, CASES[name]))
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("name", list_cases("ditto with a private head"))
-def test_ray(name, tmp_path, cluster):
+@pytest.mark.parametrize("name", full_except(CASES, "ditto with a private head"))
+def test_ray_equals_the_serial_engine(name, tmp_path, cluster):
     hosted = run_file(tmp_path, on_engine(CASES[name], {"kind": "ray", "hosts": 2, "address": cluster}))
-    assert_same_bits(hosted, run_file(tmp_path, CASES[name]))
+    assert_identical_models(hosted, run_file(tmp_path, CASES[name]))
 
 
 @pytest.mark.faults
-def test_a_killed_run_resumes_with_the_same_client_models(tmp_path):
-    scenarios = [CASES[name] | {"checkpoint": {"every": 2}} for name in ("ditto with a private head", "fedper", "apfl")]
-    scenarios[1] |= {"memory": {"tier": "disk"}}
+@pytest.mark.parametrize(
+    "tiers",
+    [{"fedper": "disk"}, pytest.param({"ditto with a private head": "ram", "apfl": "ram"}, marks=pytest.mark.full)],
+)
+def test_a_killed_run_resumes_with_the_same_client_models(tiers, tmp_path):
+    scenarios = [CASES[name] | {"checkpoint": {"every": 2}, "memory": {"tier": tier}} for name, tier in tiers.items()]
     kills = [("step", 4), ("checkpoint.nodes", 4)]
     jobs = [{"scenario": one, "folder": str(tmp_path / f"{k}"), "kills": kills} for k, one in enumerate(scenarios)]
     victim = Path(__file__).parents[1] / "faults" / "victim.py"
@@ -80,14 +80,14 @@ def test_a_killed_run_resumes_with_the_same_client_models(tmp_path):
     assert [json.loads(line) for line in done.stdout.splitlines()] == [[-9, -9, 0]] * len(jobs)
     for job in jobs:
         resumed = fedsim.resume(job["folder"])  # The run has finished, so this only opens it.
-        assert_same_bits(resumed, run_file(tmp_path, job["scenario"] | {"memory": {"tier": "ram"}}))
+        assert_identical_models(resumed, run_file(tmp_path, job["scenario"] | {"memory": {"tier": "ram"}}))
 
 
-@pytest.mark.parametrize("name", list_cases("local", "pfedme"))
+@pytest.mark.parametrize("name", full_except(CASES, "pfedme"))
 def test_a_finished_run_can_be_extended(name, tmp_path):
     scenario = CASES[name] | {"checkpoint": {"every": 2}}
     extended = fedsim.resume(run_file(tmp_path, scenario | {"rounds": 2}).folder, rounds=5)
-    assert_same_bits(extended, run_file(tmp_path, scenario))
+    assert_identical_models(extended, run_file(tmp_path, scenario))
 
 
 def test_verify_compares_the_client_models(tmp_path):
@@ -101,9 +101,9 @@ def test_verify_compares_the_client_models(tmp_path):
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_flowers_engine(tmp_path):
+def test_the_flower_engine_equals_the_serial_engine(tmp_path):
     scenario = CASES["ditto with a private head"] | {"rounds": 2}
     (tmp_path / "flower.json").write_text(json.dumps(on_engine(scenario, {"kind": "flower"})))
     done = commands.fedsim("run", tmp_path / "flower.json", "--out", tmp_path / "flower")
     assert done.returncode == 0, done.stderr
-    assert_same_bits(fedsim.resume(tmp_path / "flower"), run_file(tmp_path, scenario))
+    assert_identical_models(fedsim.resume(tmp_path / "flower"), run_file(tmp_path, scenario))

@@ -1,4 +1,4 @@
-"""Scenarios and custom methods that have no meaning are rejected with the key at fault."""
+"""Invalid personalization settings and custom methods are rejected, and the error names the key."""
 
 import pytest
 
@@ -25,7 +25,7 @@ from tests.personal.scenarios import digits, ref, run_file
         (digits({"method": ref("Faulty"), "fault": "start"}), "personal.method"),
     ],
 )
-def test_rejected_before_training(scenario, key, tmp_path):
+def test_invalid_settings_are_rejected_before_training(scenario, key, tmp_path):
     with pytest.raises(ScenarioError, match=key) as caught:
         run_file(tmp_path, scenario)
     assert caught.value.exit_code == 2

@@ -3,10 +3,11 @@
 import numpy as np
 import pytest
 
+from tests.clients.fakes import full_except
 from tests.personal.scenarios import (
     METHODS,
     NORMALIZED,
-    assert_same_bits,
+    assert_identical_models,
     digits,
     flatten,
     read_client_models,
@@ -20,18 +21,18 @@ BODY, HEAD = 65 * 6, 7 * 10
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "scaffold", "mifa"])
-def test_without_private_parameters_the_strategy_keeps_its_bits(strategy, tmp_path):
+def test_fedper_without_private_parameters_equals_the_plain_strategy(strategy, tmp_path):
     plain = digits(strategy={"name": strategy})
-    assert_same_bits(
+    assert_identical_models(
         run_file(tmp_path, plain), run_file(tmp_path, plain | {"personal": {"method": "fedper", "private": []}})
     )
 
 
 def test_with_everything_private_clients_train_alone(tmp_path):
     local = run_file(tmp_path, digits("local"))
-    assert_same_bits(local, run_file(tmp_path, digits({"method": "fedper", "private": ["*"]})))
+    assert_identical_models(local, run_file(tmp_path, digits({"method": "fedper", "private": ["*"]})))
     # A scenario keeps its patterns when only its method is changed to the baseline.
-    assert_same_bits(local, run_file(tmp_path, digits({"method": "local", "private": ["layers.1.*"]})))
+    assert_identical_models(local, run_file(tmp_path, digits({"method": "local", "private": ["layers.1.*"]})))
     # Client 1 takes part in every round, so it ends like the only client of a federation.
     alone = run_file(tmp_path, digits(participation={"kind": "schedule", "cohorts": [[1]]}))
     np.testing.assert_allclose(flatten(local.client_params(1)), flatten(read_global_model(alone)), atol=1e-6)
@@ -49,7 +50,7 @@ def test_local_training_in_every_round_ignores_participation(tmp_path):
     [{}, {"model": NORMALIZED}, {"client": {"momentum": 0.5}, "strategy": {"name": "scaffold"}}],
     ids=["stack", "buffers and dropout", "momentum and scaffold"],
 )
-def test_ditto_and_apfl_leave_the_global_model_alone(changes, tmp_path):
+def test_ditto_and_apfl_do_not_change_the_global_model(changes, tmp_path):
     plain, *others = (run_file(tmp_path, digits(method, **changes)) for method in (None, "ditto", "apfl"))
     for run in others:
         assert run.summary["params_sha256"] == plain.summary["params_sha256"]
@@ -57,7 +58,7 @@ def test_ditto_and_apfl_leave_the_global_model_alone(changes, tmp_path):
 
 
 @pytest.mark.parametrize("model", [{"name": "mlp"}, NORMALIZED | {"dropout": 0.0}], ids=["mlp", "buffers"])
-def test_ditto_without_a_pull_is_local_training_on_the_same_batches(model, tmp_path):
+def test_ditto_without_regularization_equals_local_training(model, tmp_path):
     ditto, local = (
         read_client_models(run_file(tmp_path, digits(personal, {"batch_size": 1000}, model=model)))
         for personal in ({"method": "ditto", "proximal_mu": 0.0}, "local")
@@ -65,14 +66,7 @@ def test_ditto_without_a_pull_is_local_training_on_the_same_batches(model, tmp_p
     np.testing.assert_array_equal(ditto, local)
 
 
-@pytest.mark.parametrize(
-    "method",
-    [
-        name if name in ("fedrep", "ditto", "apfl") else pytest.param(name, marks=pytest.mark.full)
-        for name in METHODS
-        if name != "fedbn"
-    ],
-)
+@pytest.mark.parametrize("method", full_except([name for name in METHODS if name != "fedbn"], "fedrep", "apfl"))
 @pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [6]}, {"name": ref("Net")}], ids=["stack", "vmap"])
 def test_batched_kernels_agree_with_the_sequential_one(method, model, tmp_path):
     # With epochs, the clients of a lane take different numbers of steps.
@@ -144,7 +138,9 @@ def test_a_failed_client_keeps_its_state(tmp_path):
 
 def test_the_probe_does_not_change_the_clients_state(tmp_path):
     scenario = digits("fedrep", participation={"kind": "bernoulli", "probabilities": 0.5})
-    assert_same_bits(run_file(tmp_path, scenario), run_file(tmp_path, scenario | {"probe": {"every": 1, "draws": 4}}))
+    assert_identical_models(
+        run_file(tmp_path, scenario), run_file(tmp_path, scenario | {"probe": {"every": 1, "draws": 4}})
+    )
 
 
 def test_custom_training_and_a_flower_strategy_give_the_same_fedper(tmp_path):
@@ -158,7 +154,7 @@ def test_custom_training_and_a_flower_strategy_give_the_same_fedper(tmp_path):
     np.testing.assert_allclose(read_client_models(stock), read_client_models(ours), atol=1e-6)
 
 
-def test_a_custom_method(tmp_path):
+def test_a_custom_method_keeps_its_own_state(tmp_path):
     one_client = {"participation": {"kind": "schedule", "cohorts": [[1]]}}
     start, first, second = (
         flatten(read_global_model(run_file(tmp_path, digits(client={"lr": lr}, rounds=rounds, **one_client))))

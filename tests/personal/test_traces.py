@@ -41,7 +41,7 @@ def run_rounds(folder, scenario, name):
     ],
     ids=["local", "local in every round", "ditto", "apfl", "pfedme"],
 )
-def test_trace_of_whole_models(personal, server, clients, tmp_path):
+def test_methods_with_full_personal_models_follow_their_equations(personal, server, clients, tmp_path):
     found, run = run_rounds(tmp_path, QUADRATIC | {"personal": personal}, "point")
     assert found == pytest.approx(server, abs=1e-6)
     assert read_client_models(run)[:, 0] == pytest.approx(clients, abs=1e-6)
@@ -67,7 +67,7 @@ def split(tmp_path):
         ("fedbabu", 2, FEDAVG, (0, 0)),
     ],
 )
-def test_trace_of_split_models(method, steps, shared, private, lane, split, tmp_path):
+def test_methods_with_private_layers_follow_their_equations(method, steps, shared, private, lane, split, tmp_path):
     client = {"local_steps": steps, "lr": 0.1, "lane": lane}
     found, run = run_rounds(tmp_path, split | {"personal": {"method": method, "private": ["v"]}, "client": client}, "u")
     assert found == pytest.approx(shared, abs=1e-6)

@@ -10,8 +10,9 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
+from tests.clients.fakes import full_except
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "changes",
     "seed": 1,
     "rounds": 100,
@@ -24,23 +25,25 @@ CORRECTIONS = {"scaffold": {}, "amplified_scaffold": {"period": 2}, "fedadmm": {
 
 
 @pytest.mark.parametrize("codec", [{"codec": "topk", "k": 1}, {"codec": "randk", "k": 1, "feedback": "ef14"}])
-@pytest.mark.parametrize("correction", CORRECTIONS)
+@pytest.mark.parametrize("correction", full_except(CORRECTIONS, "scaffold"))
 @pytest.mark.slow
-def test_a_codec_leaves_a_correction_its_optimum(correction: str, codec: dict[str, Any], tmp_path: Path) -> None:
+def test_a_compressed_correction_converges_to_the_optimum(
+    correction: str, codec: dict[str, Any], tmp_path: Path
+) -> None:
     strategy = {"name": "fedavg", "correction": {"name": correction, **CORRECTIONS[correction]}}
-    run = fedsim.run({**WORLD, "strategy": strategy, "uplink": codec}, out=tmp_path / "run")
+    run = fedsim.run({**SCENARIO, "strategy": strategy, "uplink": codec}, out=tmp_path / "run")
     with np.load(run.folder / "params.npz") as params:
         assert params["point"].tolist() == pytest.approx([3.0, -1.0], abs=1e-3)
 
 
-OWN = '''
+CUSTOM_CODEC = '''
 from dataclasses import dataclass
 import numpy as np
 from fedsim.compression import Codec
 
 @dataclass(frozen=True, kw_only=True)
-class Coin(Codec):
-    """All of a vector, twice as long, or nothing."""
+class AllOrNothing(Codec):
+    """Sends twice the vector or zeros, each with probability 1/2."""
 
     unbiased = True
 
@@ -52,9 +55,9 @@ class Coin(Codec):
 '''
 
 
-def test_an_unbiased_codec_without_a_variance_cannot_take_changes(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text(OWN)
-    coded = {**WORLD, "rounds": 1, "uplink": {"codec": f"{tmp_path / 'own.py'}:Coin"}}
+def test_a_correction_rejects_an_unbiased_codec_without_a_variance_bound(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(CUSTOM_CODEC)
+    coded = {**SCENARIO, "rounds": 1, "uplink": {"codec": f"{tmp_path / 'own.py'}:AllOrNothing"}}
     fedsim.run(coded, out=tmp_path / "plain")
     with pytest.raises(ScenarioError, match=r"uplink\.codec: .*variance"):
         fedsim.run({**coded, "strategy": {"name": "scaffold"}}, out=tmp_path / "run")

@@ -21,7 +21,7 @@ CLIENTS, SIZE = np.array([2, 3, 5, 11, 40]), 61
 
 @pytest.mark.parametrize("feedback", ["none", "ef14", "ef21"])
 @pytest.mark.parametrize("codec", [TopK, RandK, Qsgd, Sign])
-def test_a_lane_of_all_and_lanes_of_one_have_identical_results(codec: type[Codec], feedback: Any) -> None:
+def test_compression_does_not_depend_on_the_grouping_of_clients(codec: type[Codec], feedback: Any) -> None:
     options: dict[str, Any] = {"k": 0.2} if codec in (TopK, RandK) else {}
     plan = UplinkPlan(
         codec(feedback=feedback, **options), 3, tuple(np.linspace(0.5, 2.0, 50)) if feedback == "ef21" else None

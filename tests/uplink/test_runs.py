@@ -10,6 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
+from tests.clients.fakes import full_except
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +28,9 @@ checkpoint: {{every: 1, keep: {rounds}}}
 PLAIN, FULL = [[1, 0], [0, 2]], [[1, 0.5], [-0.4, 2]]
 
 
-def way(folder: Path, uplink: str, *, centers: Any = PLAIN, rounds: int = 4, **more: Any) -> tuple[Any, fedsim.Run]:
+def run_quadratic(
+    folder: Path, uplink: str, *, centers: Any = PLAIN, rounds: int = 4, **more: Any
+) -> tuple[Any, fedsim.Run]:
     """Return the model after each round (T, d), and the run."""
     folder.mkdir(parents=True, exist_ok=True)
     file = folder / "s.yaml"
@@ -42,29 +45,32 @@ def sent(run: fedsim.Run) -> list[float]:
 
 
 def test_ef21_is_the_papers_recurrence(tmp_path: Path) -> None:
-    """f_i = c_i/2 |x - y_i|^2, c = (1, 3), gamma .1, Top1, from 0, by hand; the second needs a whole first message."""
-    found, run = way(tmp_path / "a", "{codec: topk, k: 1, feedback: ef21}")
+    """The values are calculated by hand for f_i = c_i/2 |x - y_i|^2 with c = (1, 3), learning rate 0.1 and top-1.
+
+    The second case shows that a client's first message is not compressed.
+    """
+    found, run = run_quadratic(tmp_path / "a", "{codec: topk, k: 1, feedback: ef21}")
     np.testing.assert_allclose(found, [(0.05, 0.3), (0.1, 0.54), (0.15, 0.732), (0.2, 0.8856)], atol=1e-7)
-    assert sent(run) == [2 * 8, 2 * 8, 2 * 8, 2 * 8]  # first 2 values, then 1 value and 1 place
-    found, _ = way(tmp_path / "b", "{codec: topk, k: 1, feedback: ef21}", centers=FULL)
+    assert sent(run) == [2 * 8, 2 * 8, 2 * 8, 2 * 8]  # first 2 values, then 1 value and 1 index
+    found, _ = run_quadratic(tmp_path / "b", "{codec: topk, k: 1, feedback: ef21}", centers=FULL)
     expected = [(-0.01, 0.325), (-0.02, 0.585), (-0.03, 0.793), (-0.04, 0.9594)]
     np.testing.assert_allclose(found, expected, atol=1e-7)
 
 
-def test_a_share_of_one_is_gradient_descent_exactly(tmp_path: Path) -> None:
-    plain, _ = way(tmp_path / "a", "null")
+def test_keeping_all_entries_equals_no_compression(tmp_path: Path) -> None:
+    plain, _ = run_quadratic(tmp_path / "a", "null")
     for number, uplink in enumerate(("{codec: topk, k: 2, feedback: ef21}", "{codec: topk, k: 1.0}", "{codec: none}")):
-        found, run = way(tmp_path / f"{number}", uplink)
+        found, run = run_quadratic(tmp_path / f"{number}", uplink)
         assert found.tobytes() == plain.tobytes()
         assert sent(run) == [16.0] * 4
 
 
-def test_ef21_with_smoothness_as_weights_is_ef21_under_topk_and_not_under_a_threshold(tmp_path: Path) -> None:
-    """Top does not see that each client's change is multiplied by a_i/w_i, (2, 2/3) here; rounding is float32's."""
+def test_ef21_weights_matter_for_a_threshold_codec_but_not_for_topk(tmp_path: Path) -> None:
+    """EF21-W scales each client's change by a_i/w_i, here (2, 2/3). Top-k is invariant to that, up to rounding."""
     (tmp_path / "hard.py").write_text(THRESHOLD)
     hard = f"codec: '{tmp_path / 'hard.py'}:Threshold', feedback: ef21"
-    ways = {
-        name: way(tmp_path / name, f"{{{uplink}}}", centers=FULL)[0]
+    trajectories = {
+        name: run_quadratic(tmp_path / name, f"{{{uplink}}}", centers=FULL)[0]
         for name, uplink in {
             "top": "codec: topk, k: 1, feedback: ef21",
             "top-w": "codec: topk, k: 1, feedback: ef21, weights: smoothness",
@@ -73,9 +79,9 @@ def test_ef21_with_smoothness_as_weights_is_ef21_under_topk_and_not_under_a_thre
             "hard-w": f"{hard}, weights: smoothness",
         }.items()
     }
-    np.testing.assert_allclose(ways["top-w"], ways["top"], atol=1e-6)
-    assert ways["top-w"].tobytes() == ways["top-listed"].tobytes()
-    assert np.abs(ways["hard-w"] - ways["hard"]).max() > 1e-3
+    np.testing.assert_allclose(trajectories["top-w"], trajectories["top"], atol=1e-6)
+    assert trajectories["top-w"].tobytes() == trajectories["top-listed"].tobytes()
+    assert np.abs(trajectories["hard-w"] - trajectories["hard"]).max() > 1e-3
 
 
 THRESHOLD = '''
@@ -97,10 +103,10 @@ class Threshold(Codec):
 '''
 
 
-def test_ef21_needs_no_more_of_an_absent_client(tmp_path: Path) -> None:
-    """Client 0 comes in round 1 alone: its memory keeps its bits, and goes on to count in every update."""
+def test_ef21_keeps_the_stored_update_of_an_absent_client(tmp_path: Path) -> None:
+    """Client 0 takes part only in round 1. Its stored update stays unchanged and counts in every later round."""
     absent: dict[str, Any] = {"participation": {"kind": "schedule", "cohorts": [[0], [1], [1], [1]]}}
-    found, run = way(tmp_path, "{codec: topk, k: 1, feedback: ef21}", centers=FULL, **absent)
+    found, run = run_quadratic(tmp_path, "{codec: topk, k: 1, feedback: ef21}", centers=FULL, **absent)
     folders = sorted((run.folder / "checkpoints").glob("round-*"))
     kept = [np.load(folder / "node-0.rows.npy") for folder in folders]
     assert all(rows.tobytes() == kept[0].tobytes() for rows in kept)
@@ -109,12 +115,12 @@ def test_ef21_needs_no_more_of_an_absent_client(tmp_path: Path) -> None:
 
 
 def test_ef14_sends_later_what_was_left_out(tmp_path: Path) -> None:
-    """One entry a round and nothing lost: the sums of what is sent and what was read differ by the errors held."""
+    """One entry is sent per round. The true and the decoded updates differ in total by the stored error."""
     one: dict[str, Any] = {
         "strategy": {"name": "fedavg"},
         "participation": {"kind": "schedule", "cohorts": [[0], [0], [0], [0]]},
     }
-    found, run = way(tmp_path, "{codec: topk, k: 1, feedback: ef14}", centers=FULL, **one)
+    found, run = run_quadratic(tmp_path, "{codec: topk, k: 1, feedback: ef14}", centers=FULL, **one)
     # delta = .1 ((1, .5) - x): a1 = (.1, .05) sends .1; a2 = (.09, .1) sends .1; and so on
     expected, error, x = [], np.zeros(2), np.zeros(2)
     for _ in range(4):
@@ -127,10 +133,10 @@ def test_ef14_sends_later_what_was_left_out(tmp_path: Path) -> None:
     np.testing.assert_allclose(kept[0], error, atol=1e-7)
 
 
-def test_the_memory_of_ef21_follows_the_rate(tmp_path: Path) -> None:
+def test_ef21_rescales_stored_updates_to_the_learning_rate(tmp_path: Path) -> None:
     """At lr_t = .1, .05, .025: g <- lr_t/lr_i g + Top1(delta - lr_t/lr_i g), and mifa's mean with it."""
     decay: dict[str, Any] = {"client": {"local_steps": 1, "lr": 0.1, "lr_decay": 0.5}}
-    found, _ = way(tmp_path, "{codec: topk, k: 1, feedback: ef21}", centers=FULL, rounds=3, **decay)
+    found, _ = run_quadratic(tmp_path, "{codec: topk, k: 1, feedback: ef21}", centers=FULL, rounds=3, **decay)
     c, y, x, expected = np.array([1.0, 3.0]), np.array(FULL), np.zeros(2), []
     g = np.zeros((2, 2))
     for round in range(3):
@@ -171,30 +177,24 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-def bits(run: Any) -> tuple[Any, list[float]]:
+def get_fingerprint(run: Any) -> tuple[Any, list[float]]:
     return run.summary["params_sha256"], sent(run)
 
 
-ONE = "randk-ef14"
-
-
-@pytest.mark.parametrize(
-    "case",
-    [pytest.param(case, id=name, marks=[] if name == ONE else pytest.mark.slow) for name, case in CASES.items()],
-)
+@pytest.mark.parametrize("case", full_except(CASES.values(), CASES["randk-ef14"], CASES["qsgd-int8"]), ids=CASES)
 @pytest.mark.usefixtures("quick_hosts")
 def test_a_resumed_run_and_other_processes_have_identical_results(case: dict[str, Any], tmp_path: Path) -> None:
     scenario = {**DIGITS, **case}
-    whole = bits(fedsim.run(scenario, out=tmp_path / "whole"))
+    whole = get_fingerprint(fedsim.run(scenario, out=tmp_path / "whole"))
     fedsim.run({**scenario, "rounds": 3}, out=tmp_path / "half")
-    assert bits(fedsim.resume(tmp_path / "half", rounds=6)) == whole
+    assert get_fingerprint(fedsim.resume(tmp_path / "half", rounds=6)) == whole
     hosts = {"kind": "processes", "nodes": 3, "hosts": 2}
-    assert bits(fedsim.run({**scenario, "engine": hosts}, out=tmp_path / "hosts")) == whole
+    assert get_fingerprint(fedsim.run({**scenario, "engine": hosts}, out=tmp_path / "hosts")) == whole
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_what_a_client_sends_does_not_depend_on_its_lane(tmp_path: Path) -> None:
-    """Runs of a study that train in one stream have the bits that each has alone."""
+def test_compressed_runs_of_a_study_equal_single_runs(tmp_path: Path) -> None:
+    """The runs of a study that train in one batch are bitwise identical to single runs."""
     strategies = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedstale"}]
     scenario = {**DIGITS, **CASES["randk-ef14"], "compare": strategies}
     together = fedsim.compare(scenario, seeds=[5], out=tmp_path / "study")
@@ -209,7 +209,7 @@ def test_ray_has_identical_results(cluster: str, tmp_path: Path) -> None:
     scenario = {**DIGITS, **CASES["qsgd-ef21-mifa"]}
     hosts = {"kind": "ray", "nodes": 3, "hosts": 2, "address": cluster}
     ray = fedsim.run({**scenario, "engine": hosts}, out=tmp_path / "ray")
-    assert bits(ray) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
+    assert get_fingerprint(ray) == get_fingerprint(fedsim.run(scenario, out=tmp_path / "serial"))
 
 
 @pytest.mark.ray
@@ -217,17 +217,17 @@ def test_ray_has_identical_results(cluster: str, tmp_path: Path) -> None:
 def test_flowers_engine_has_identical_results(tmp_path: Path) -> None:
     scenario = {**DIGITS, **CASES["scaffold"], "rounds": 3}
     flower = fedsim.run({**scenario, "engine": {"kind": "flower", "nodes": 3}}, out=tmp_path / "flower")
-    assert bits(flower) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
+    assert get_fingerprint(flower) == get_fingerprint(fedsim.run(scenario, out=tmp_path / "serial"))
 
 
-def test_a_corrections_vectors_are_coded_and_counted_and_its_mean_stays_true(tmp_path: Path) -> None:
-    """SCAFFOLD under Top-k sends delta and control, 8 k bytes each; c = sum a_i c_i of what was read."""
+def test_control_variates_are_compressed_and_counted(tmp_path: Path) -> None:
+    """SCAFFOLD with top-k sends a delta and a control variate of 8 k bytes each. The server's mean stays exact."""
     scenario = {**DIGITS, "uplink": {"codec": "topk", "k": 5}, "strategy": {"name": "scaffold"}}
     run = fedsim.run({**scenario, "memory": {"audit": 1}}, out=tmp_path / "run")
-    told = fedsim.load(run.folder)
-    came = told.query("metric == 'cohort_size'").sort_values("round")["value"].to_numpy()
-    assert sent(run) == (2 * 5 * 8 * came).tolist()
-    drift = told.query("metric.str.startswith('control_drift') or metric.str.contains('drift')")
+    metrics = fedsim.load(run.folder)
+    cohort_sizes = metrics.query("metric == 'cohort_size'").sort_values("round")["value"].to_numpy()
+    assert sent(run) == (2 * 5 * 8 * cohort_sizes).tolist()
+    drift = metrics.query("metric.str.startswith('control_drift') or metric.str.contains('drift')")
     assert len(drift)
     assert drift["value"].max() < 1e-6
 

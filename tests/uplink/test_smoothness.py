@@ -8,7 +8,7 @@ from fedsim.engine.experiment.smoothness import smoothness_constants
 from fedsim.scenario import from_dict
 
 
-def test_a_clients_smoothness_is_that_of_its_logistic_loss() -> None:
+def test_smoothness_constants_match_the_logistic_loss() -> None:
     """X with a column of ones: |X|_2^2 / 4n, which the gradient near 0 attains along the first singular vector."""
     world = {"data": {"dataset": "digits", "clients": 4, "partition": {"kind": "dirichlet", "alpha": 0.5}}}
     scenario = from_dict({"name": "s", "rounds": 1, "model": {"name": "linear"}, **world})
