@@ -33,7 +33,7 @@ WORLD: dict[str, Any] = {
     "evaluate": {"every": 3},
     "engine": {"kind": "serial", "nodes": 3},
 }
-"""Unequal clients in odd numbers, which come with unequal probabilities."""
+"""The base scenario: an odd number of clients with unequal data and unequal participation probabilities."""
 
 RULES: dict[str, dict[str, Any]] = {
     "fedavg": {"name": "fedavg"},
@@ -128,7 +128,7 @@ ENGINES: dict[str, dict[str, Any]] = {
 
 
 def cases() -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield every run by name: all of them in one process, then some of them on Ray and under Flower's engine."""
+    """Yield (name, scenario) for every case: all on the serial engine, then some on Ray and on Flower's engine."""
     serial = {name: {"strategy": strategy} for name, strategy in RULES.items()} | MEMORIES | CORRECTIONS | WORLDS
     serial |= {name: {"strategy": {"name": "gossip", **options}} for name, options in GOSSIP.items()}
     yield from serial.items()
@@ -139,23 +139,23 @@ def cases() -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def bits(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    """Run a scenario; return what must not change."""
+    """Run a scenario and return the hashes and values that must stay bitwise identical."""
     with tempfile.TemporaryDirectory() as folder:
         run = fedsim.run({"name": "bits", **WORLD, **scenario}, out=Path(folder) / "run")
         with (Path(folder) / "run" / "rounds.csv").open() as file:
             rows = list(csv.DictReader(file))
-    told = [{name: value for name, value in row.items() if METRICS[name].reproducible} for row in rows]
+    reproducible = [{name: value for name, value in row.items() if METRICS[name].reproducible} for row in rows]
     return {
         "params_sha256": run.summary["params_sha256"],
         "schedule_hash": run.summary["schedule_hash"],
-        "rounds_sha256": sha256(json.dumps(told).encode()).hexdigest(),
+        "rounds_sha256": sha256(json.dumps(reproducible).encode()).hexdigest(),
         "columns": ",".join(rows[0]),
-        "probe": {tag: str(found) for tag, found in (run.summary.get("probe") or {}).items()},
+        "probe": {tag: str(estimate) for tag, estimate in (run.summary.get("probe") or {}).items()},
     }
 
 
 def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a line for each thing in which a run ends otherwise; a probe may show more strategies than it did."""
+    """Yield a message for each result of a run that has changed. New strategies in the probe's output are ignored."""
     for name, value in before.items():
         if name == "probe":
             yield from (f"probe.{tag}: {now[name].get(tag)}, was {was}" for tag, was in value.items()
@@ -165,27 +165,29 @@ def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[s
 
 
 def main() -> int:
-    """Write the table, or compare with one; 1 when any run differs."""
+    """Write the results to a file, or compare them with one. Return the exit code 1 if any run differs."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    doing = parser.add_mutually_exclusive_group(required=True)
-    doing.add_argument("--write", type=Path)
-    doing.add_argument("--compare", type=Path)
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("--write", type=Path)
+    mode.add_argument("--compare", type=Path)
     parser.add_argument("--only", nargs="*", default=[""], help="run only the cases whose names contain these words")
     parser.add_argument("--skip", nargs="*", default=[], help="skip the cases whose names end in one of these words")
-    asked = parser.parse_args()
-    before = json.loads(asked.compare.read_text()) if asked.compare else {}
-    table, wrong = {}, 0
+    options = parser.parse_args()
+    before = json.loads(options.compare.read_text()) if options.compare else {}
+    table, num_changed = {}, 0
     for name, scenario in cases():
-        if not any(word in name for word in asked.only) or name.endswith(tuple(asked.skip)):
+        if not any(word in name for word in options.only) or name.endswith(tuple(options.skip)):
             continue
         table[name] = bits(scenario)
-        found = list(differences(before[name], table[name])) if asked.compare else []
-        wrong += bool(found)
-        print(name, table[name]["params_sha256"][:16], *(["DIFFERS", *found] if found else []), sep="  ", flush=True)
-    if asked.write:
-        asked.write.write_text(json.dumps(table, indent=1) + "\n")
-    print(f"{len(table)} runs" + (f", {wrong} differ" if asked.compare else ""))
-    return int(wrong > 0)
+        changes = list(differences(before[name], table[name])) if options.compare else []
+        num_changed += bool(changes)
+        print(
+            name, table[name]["params_sha256"][:16], *(["DIFFERS", *changes] if changes else []), sep="  ", flush=True
+        )
+    if options.write:
+        options.write.write_text(json.dumps(table, indent=1) + "\n")
+    print(f"{len(table)} runs" + (f", {num_changed} differ" if options.compare else ""))
+    return int(num_changed > 0)
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ def build_scenario(clients: int, examples: int, steps: int, **sections: Any) -> 
 
 
 def list_cases(steps: int) -> dict[str, dict[str, dict[str, Any]]]:
-    """Return the scenarios of each group by label."""
+    """Return the benchmark's scenarios by group (`million` or `common`) and label."""
 
     def buffered(buffer: int, concurrency: int) -> dict[str, Any]:
         server = {"kind": "buffered", "buffer": buffer, "concurrency": concurrency}
@@ -57,7 +57,7 @@ def list_cases(steps: int) -> dict[str, dict[str, dict[str, Any]]]:
     def synchronous(size: int) -> dict[str, Any]:
         return {"participation": {"kind": "uniform", "size": size}}
 
-    alone = {"local_epochs": 1, "batch_size": 10, "lr": 0.1, "lane": 1}
+    unbatched = {"local_epochs": 1, "batch_size": 10, "lr": 0.1, "lane": 1}
     return {
         "million": {
             "buffer 100, concurrency 1,000": build_scenario(10**6, 20, steps, **buffered(100, 1000)),
@@ -67,7 +67,7 @@ def list_cases(steps: int) -> dict[str, dict[str, dict[str, Any]]]:
         "common": {
             "buffer 10": build_scenario(1000, 100, steps // 10, **buffered(10, 100)),
             "buffer 1": build_scenario(1000, 100, steps // 2, **buffered(1, 100)),
-            "buffer 1, `client.lane: 1`": build_scenario(1000, 100, steps // 4, **buffered(1, 100), client=alone),
+            "buffer 1, `client.lane: 1`": build_scenario(1000, 100, steps // 4, **buffered(1, 100), client=unbatched),
             APPFL: build_scenario(1000, 100, steps // 100, **buffered(10, 100)),
         },
     }
@@ -161,29 +161,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     parser.add_argument("--one", metavar="LABEL", help=argparse.SUPPRESS)
-    given = parser.parse_args(arguments)
-    cases = list_cases(given.steps)
-    if given.one:
-        scenario = {label: one for group in cases.values() for label, one in group.items()}[given.one]
-        print(json.dumps((measure_appfl if given.one == APPFL else measure_fedsim)(scenario)))
+    options = parser.parse_args(arguments)
+    cases = list_cases(options.steps)
+    if options.one:
+        scenario = {label: one for group in cases.values() for label, one in group.items()}[options.one]
+        print(json.dumps((measure_appfl if options.one == APPFL else measure_fedsim)(scenario)))
         return
     rows, before = [], circumstances()
-    for group in given.groups or cases:
+    for group in options.groups or cases:
         for label, scenario in cases[group].items():
             if label == APPFL and find_spec("appfl") is None:
                 print("APPFL is left out, because it is not installed", file=sys.stderr)
                 continue
-            command = [sys.executable, "-m", "benchmarks.buffered", "--one", label, "--steps", str(given.steps)]
+            command = [sys.executable, "-m", "benchmarks.buffered", "--one", label, "--steps", str(options.steps)]
             output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
-            found = json.loads(output.splitlines()[-1])
-            memory = ", ".join(f"{count / 1e6:.0f}" for count in found["memory"]) or "-"
+            result = json.loads(output.splitlines()[-1])
+            memory = ", ".join(f"{count / 1e6:.0f}" for count in result["memory"]) or "-"
             sizes = f"{scenario['data']['clients']:,}", f"{scenario['rounds']:,}"
-            rows.append([label, *sizes, f"{found['rate']:,.0f}", memory])
+            rows.append([label, *sizes, f"{result['rate']:,.0f}", memory])
             print(rows[-1], file=sys.stderr)
     header = ["", "clients", "steps", "client updates per CPU second", "MB after 10%, 50% and all of the steps"]
     text = f"{table(header, rows)}\n\nFedBuff on logistic regression, serial engine, 4 nodes. {before}."
     print(text)
-    if given.save:
+    if options.save:
         save("Asynchronous server", text)
 
 

@@ -26,12 +26,12 @@ from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS
 
 LIMIT_S = 300
-"""After so long a contestant hangs: Flower's engine waits for ever when its own part of it has failed."""
+"""The time limit for one measurement. Flower's engine waits forever if one of its components has failed."""
 
 
 @dataclass(frozen=True)
 class Measured:
-    """One contestant's turn: seconds a round (median, the first excluded), until round 1 was done, peak memory."""
+    """One measurement of a system: median seconds per round, seconds until round 1 ends, and peak memory."""
 
     round_s: float
     first_s: float
@@ -39,22 +39,22 @@ class Measured:
 
 
 def turn(name: str, workload: str, rounds: int, data: Path) -> Measured:
-    """Let one contestant run in a process of its own."""
+    """Measure one system, such as fedsim or Flower, once in a new process."""
     command = [sys.executable, "-m", "benchmarks.turn", name, "--workload", workload]
     command += ["--rounds", str(rounds), "--data", str(data), "--launched", repr(time.time())]
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}  # for Ray's workers
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}  # Ray's workers need it.
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False, env=environment)
     except subprocess.TimeoutExpired as late:
         sys.exit(f"{name} has not finished in {LIMIT_S} s:\n{(late.stderr or b'').decode(errors='replace')[-2000:]}")
     if done.returncode:
         sys.exit(f"{name} failed:\n{done.stderr[-2000:]}")
-    found = json.loads(done.stdout.strip().splitlines()[-1])
-    return Measured(median(found["round_s"]), found["first_s"], found["peak_rss_bytes"])
+    result = json.loads(done.stdout.strip().splitlines()[-1])
+    return Measured(median(result["round_s"]), result["first_s"], result["peak_rss_bytes"])
 
 
 def rows(turns: dict[str, list[Measured]], cohort: int) -> list[list[str]]:
-    """Return a row for each contestant."""
+    """Return a table row for each measured system, with its speed, speedups and memory."""
 
     def ratio(name: str, other: str) -> str:
         if other not in turns or name == other:
@@ -64,14 +64,14 @@ def rows(turns: dict[str, list[Measured]], cohort: int) -> list[list[str]]:
     return [
         [
             name,
-            f"{median(one.round_s for one in found) * 1e3:,.2f}",
-            f"{cohort / median(one.round_s for one in found):,.0f}",
+            f"{median(result.round_s for result in results) * 1e3:,.2f}",
+            f"{cohort / median(result.round_s for result in results):,.0f}",
             ratio(name, "Flower's engine"),
             ratio(name, "plain PyTorch loop"),
-            f"{median(one.first_s for one in found):.1f}",
-            f"{median(one.peak_rss_bytes for one in found) / 1e9:.2f}",
+            f"{median(result.first_s for result in results):.1f}",
+            f"{median(result.peak_rss_bytes for result in results) / 1e9:.2f}",
         ]
-        for name, found in turns.items()
+        for name, results in turns.items()
     ]
 
 
@@ -82,24 +82,24 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--only", nargs="*", choices=CONTESTANTS, metavar="CONTESTANT")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
-    given = parser.parse_args(arguments)
-    names = given.only or list(CONTESTANTS)
+    options = parser.parse_args(arguments)
+    names = options.only or list(CONTESTANTS)
     turns: dict[str, list[Measured]] = {name: [] for name in names}
     before = circumstances()
     with tempfile.TemporaryDirectory() as folder:
-        data = WORKLOADS[given.workload].write(Path(folder) / "data.npz")
-        for number in range(given.repeat):
+        data = WORKLOADS[options.workload].write(Path(folder) / "data.npz")
+        for number in range(options.repeat):
             for name in names:
-                turns[name].append(turn(name, given.workload, given.rounds, data))
-                print(f"turn {number + 1}: {name:28} {turns[name][-1].round_s * 1e3:10.2f} ms a round", file=sys.stderr)
+                turns[name].append(turn(name, options.workload, options.rounds, data))
+                print(f"#{number + 1}: {name:28} {turns[name][-1].round_s * 1e3:10.2f} ms per round", file=sys.stderr)
     speedups = ["speedup over Flower", "speedup over plain loop"]
     header = ["", "ms per round", "client updates/s", *speedups, "s to round 1", "peak GB"]
-    text = table(header, rows(turns, WORKLOADS[given.workload].cohort))
-    text += f"\n\n{given.rounds} rounds, median of {given.repeat} repetitions. {before} before, "
+    text = table(header, rows(turns, WORKLOADS[options.workload].cohort))
+    text += f"\n\n{options.rounds} rounds, median of {options.repeat} repetitions. {before} before, "
     text += circumstances().rpartition("load ")[2] + " after."
     print(text)
-    if given.save:
-        save(f"{given.workload}, throughput", text)
+    if options.save:
+        save(f"{options.workload}, throughput", text)
 
 
 if __name__ == "__main__":

@@ -20,12 +20,12 @@ from benchmarks.offline import offline_environment
 from benchmarks.workloads import Workload
 
 
-def go_on() -> None:
-    """Do nothing between rounds. `benchmarks.convolution` passes a `pause` that lets the systems take turns."""
+def no_pause() -> None:
+    """Do nothing. This is the default `pause`, which `benchmarks.convolution` replaces to alternate between systems."""
 
 
 def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[list[float], int]:
-    """Run fedsim; a round ends when its event is emitted, so that everything between rounds counts."""
+    """Run a workload in fedsim. A round ends when its event is emitted, so all work between rounds counts."""
     from fedsim.api import read
     from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.metrics.events import Event, RoundDone
@@ -41,7 +41,7 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
     with (
         tempfile.TemporaryDirectory() as folder,
         prestart_fork_server(scenario) as fork_server,
-    ):  # as `fedsim.run` does it
+    ):  # `fedsim.run` starts the fork server early, too.
         from fedsim.engine.run.run import execute
 
         run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()], fork_server=fork_server)
@@ -49,9 +49,9 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
 
 
 def plain(
-    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = go_on
+    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = no_pause
 ) -> tuple[list[float], int]:
-    """One client after another: an nn.Module, torch.optim.SGD, one thread, and an average in float64."""
+    """Run FedAvg as a plain PyTorch loop: one client after another, on one thread, averaged in float64."""
     import torch
 
     from fedsim.metrics.summary import peak_rss_bytes
@@ -75,7 +75,7 @@ def plain(
 
 
 def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
-    """Flower's simulation engine: its FedAvg, two actors of one core each, a message per client."""
+    """Run FedAvg in Flower's simulation engine, with two actors of one core each and one message per client."""
     home = tempfile.TemporaryDirectory(prefix="fedsim-home-")
     os.environ |= {**offline_environment(Path(home.name)), "RAY_DEDUP_LOGS": "0"}
     import torch
@@ -105,7 +105,7 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
         def aggregate_train(self, server_round: int, replies: Any) -> Any:
             replies = list(replies)
             wrong = [reply.error for reply in replies if reply.has_error()]
-            if wrong or len(replies) != workload.cohort:  # Flower would go on with those that are left
+            if wrong or len(replies) != workload.cohort:  # Flower would continue with the remaining replies.
                 raise RuntimeError(f"round {server_round}: {len(replies)} replies, errors: {wrong[:1]}")
             result = super().aggregate_train(server_round, replies)
             ends.append(time.time())
@@ -115,7 +115,7 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
 
     @server.main()
     def main(grid: Grid, context: Context) -> None:
-        while len(list(grid.get_node_ids())) < workload.clients:  # the strategy takes its share of those it finds
+        while len(list(grid.get_node_ids())) < workload.clients:  # The strategy samples from the connected nodes.
             time.sleep(0.05)
         share = workload.cohort / workload.clients
         strategy = Timed(fraction_train=share, fraction_evaluate=0.0, min_available_nodes=workload.clients)
@@ -124,7 +124,7 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
         assert all((trained[name] != value).any() for name, value in start.to_torch_state_dict().items())
 
     resources: dict[str, Any] = {"num_cpus": 1, "num_gpus": 0.0}
-    # without an address Ray would join whatever session runs on this machine
+    # Without an address, Ray would join any session that runs on this machine.
     init = {"address": "local", "num_cpus": 2, "logging_level": "ERROR", "include_dashboard": False}
     backend: Any = {"client_resources": resources, "init_args": init}
     with home:
@@ -133,9 +133,9 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
 
 
 def pfl(
-    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = go_on
+    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = no_pause
 ) -> tuple[list[float], int]:
-    """pfl-research 0.6: its FedAvg on its simulated backend, one process; PFL is the folder where it is installed."""
+    """Run FedAvg in pfl-research 0.6, in one process. The variable PFL names the folder where it is installed."""
     sys.path.append(os.environ["PFL"])
     os.environ["PFL_PYTORCH_DEVICE"] = device
     import torch

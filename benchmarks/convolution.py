@@ -111,7 +111,7 @@ def run_fedsim(
 
 
 def list_systems(workload: Workload, folder: Path, *, cpu_time: bool) -> dict[str, Callable[..., object]]:
-    """Return the systems that take turns on a workload."""
+    """Return the functions that run a workload in each compared system, by the system's name."""
     changes: dict[str, dict[str, Any]] = {ONE_CORE: {}, SEQUENTIAL: {"client.lane": 1}}
     if isinstance(workload.model, LeNet):
         (folder / "net.py").write_text(CUSTOM_LENET)
@@ -132,44 +132,44 @@ def measure_in_turns(workload: Workload, rounds: int, data: Path, *, cpu_time: b
     context, clock = multiprocessing.get_context("fork"), time.process_time if cpu_time else time.perf_counter
     pipes, processes = {}, []
     for name, system in list_systems(workload, data.parent, cpu_time=cpu_time).items():
-        pipes[name], theirs = context.Pipe()
+        pipes[name], child_end = context.Pipe()
         bound = partial(system, workload, rounds + 1, data)
         # pfl-research takes a process with any other name for a worker of its data loader.
-        processes.append(context.Process(target=serve, name="MainProcess", args=(bound, Turns(theirs, clock))))
+        processes.append(context.Process(target=serve, name="MainProcess", args=(bound, Turns(child_end, clock))))
         processes[-1].start()
-        theirs.close()
-    found = {name: Measured() for name in pipes}
+        child_end.close()
+    results = {name: Measured() for name in pipes}
     try:
         for pipe in pipes.values():
             pipe.recv()  # The system is ready.
         for _ in range(rounds):
             for name, pipe in pipes.items():
                 pipe.send(True)
-                seconds, found[name].peak_bytes = pipe.recv()
-                found[name].seconds.append(seconds)
+                seconds, results[name].peak_bytes = pipe.recv()
+                results[name].seconds.append(seconds)
     finally:
         for pipe in pipes.values():
             with suppress(OSError):  # A system that failed has printed its error.
                 pipe.send(False)
         for process in processes:
             process.join()
-    return found
+    return results
 
 
 def call_in_process(function: Callable[..., Any], *arguments: object) -> Any:
     """Return the result of a call in a new process. This process must not compute, because the systems inherit it."""
     context = multiprocessing.get_context("fork")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=lambda: theirs.send(function(*arguments)))
+    parent_end, child_end = context.Pipe()
+    process = context.Process(target=lambda: child_end.send(function(*arguments)))
     process.start()
-    theirs.close()
-    result = ours.recv()
+    child_end.close()
+    result = parent_end.recv()
     process.join()
     return result
 
 
 def measure_limit(workload: Workload) -> float:
-    """Return the seconds that a round's operations would take at the speed of a large matrix product on one core."""
+    """Return a lower bound on a round's seconds: its operations at the speed of a large matrix product."""
     torch.set_num_threads(1)
     module, products = workload.model.module(workload.shape, CLASSES), []
     for layer in module.modules():
@@ -186,19 +186,19 @@ def measure_limit(workload: Workload) -> float:
     return float(per_example * workload.cohort * workload.examples * min(seconds) / 768**3)
 
 
-def format_column(found: Mapping[str, Measured], limit_s: float, clients: int) -> dict[str, str]:
-    """Return the cells of a network's column, by the name of their row."""
+def format_column(results: Mapping[str, Measured], limit_s: float, clients: int) -> dict[str, str]:
+    """Return the table cells for one network, by the name of their row."""
 
     def compute_speedup(name: str, over: str) -> float:
-        return median(slow / fast for slow, fast in zip(found[over].seconds, found[name].seconds, strict=True))
+        return median(slow / fast for slow, fast in zip(results[over].seconds, results[name].seconds, strict=True))
 
-    cells = {"plain loop, ms per client": f"{median(found[PLAIN].seconds) / clients * 1e3:,.0f}"}
+    cells = {"plain loop, ms per client": f"{median(results[PLAIN].seconds) / clients * 1e3:,.0f}"}
     for name in (ONE_CORE, CUSTOM, TWO_CORES, SEQUENTIAL, PFL, FLOWER):
-        cells[f"speedup: {name}"] = f"{compute_speedup(name, PLAIN):.2f}" if name in found else "-"
-    cells["2 cores over 1 core"] = f"{compute_speedup(TWO_CORES, ONE_CORE):.2f}" if TWO_CORES in found else "-"
+        cells[f"speedup: {name}"] = f"{compute_speedup(name, PLAIN):.2f}" if name in results else "-"
+    cells["2 cores over 1 core"] = f"{compute_speedup(TWO_CORES, ONE_CORE):.2f}" if TWO_CORES in results else "-"
     for name in (PLAIN, ONE_CORE):
-        cells[f"share of the limit: {name}"] = f"{limit_s / median(found[name].seconds):.0%}"
-    cells["peak memory over `lane: 1`"] = f"{found[ONE_CORE].peak_bytes / found[SEQUENTIAL].peak_bytes:.2f}"
+        cells[f"share of the limit: {name}"] = f"{limit_s / median(results[name].seconds):.0%}"
+    cells["peak memory over `lane: 1`"] = f"{results[ONE_CORE].peak_bytes / results[SEQUENTIAL].peak_bytes:.2f}"
     return cells
 
 
@@ -208,29 +208,29 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--cpu-time", action="store_true", help="measure CPU time, on one core only")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
-    given = parser.parse_args()
+    options = parser.parse_args()
     if "PFL" not in os.environ:
         parser.error("install pfl-research with `pip install --target FOLDER pfl`, and set PFL=FOLDER")
     os.environ["PYTHONPATH"] = str(Path(__file__).parents[1])  # Flower's workers import this package.
     torch.optim.SGD([torch.zeros(1)])  # This imports torch._dynamo once, instead of in the first round of each loop.
     before, columns = call_in_process(circumstances), {}
-    for key in given.only:
+    for key in options.only:
         title, workload = NETWORKS[key]
         with tempfile.TemporaryDirectory() as folder:
             data = workload.write(Path(folder) / "data.npz")
-            found = measure_in_turns(workload, given.rounds, data, cpu_time=given.cpu_time)
+            results = measure_in_turns(workload, options.rounds, data, cpu_time=options.cpu_time)
             limit_s = call_in_process(measure_limit, workload)
-            if not given.cpu_time:  # Flower's first round starts its workers, so it does not count.
-                ends, peak = call_in_process(contestants.flower, workload, given.rounds + 1, data)
-                found[FLOWER] = Measured(np.diff(ends).tolist(), peak)
-        columns[f"{title}, batch {workload.work.batch_size}"] = format_column(found, limit_s, workload.cohort)
+            if not options.cpu_time:  # Flower's first round starts its workers, so it does not count.
+                ends, peak = call_in_process(contestants.flower, workload, options.rounds + 1, data)
+                results[FLOWER] = Measured(np.diff(ends).tolist(), peak)
+        columns[f"{title}, batch {workload.work.batch_size}"] = format_column(results, limit_s, workload.cohort)
         print(key, [*columns.values()][-1], file=sys.stderr)
     names = next(iter(columns.values()))
     text = table(["", *columns], [[name, *(cells[name] for cells in columns.values())] for name in names])
-    text += f"\n\nMedians of {given.rounds} rounds{' in CPU time' * given.cpu_time}. {before} before, "
+    text += f"\n\nMedians of {options.rounds} rounds{' in CPU time' * options.cpu_time}. {before} before, "
     text += f"{os.getloadavg()[0]:.1f} after."
     print(text)
-    if given.save:
+    if options.save:
         save("Convolutional networks", text)
 
 

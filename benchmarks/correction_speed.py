@@ -35,13 +35,13 @@ RULES: dict[str, Rule] = {
 
 @dataclass(frozen=True)
 class Bench:
-    """A rule with its node."""
+    """A strategy and the in-process node that trains its clients."""
 
     strategy: RuleStrategy
     grid: SerialGrid
 
     def round(self, number: int) -> float:
-        """Play a round as a run does; return what it took."""
+        """Run one round as the engine does, and return its CPU seconds."""
         began = process_time()
         replies = self.grid.collect(self.grid.send_work(self.strategy.choose(number, self.grid))).replies
         self.strategy.step(number, replies)
@@ -49,15 +49,16 @@ class Bench:
 
 
 def benches(workload: Workload) -> dict[str, Bench]:
-    """Return every rule at the start of a run in which each client comes as often as any other."""
-    np.empty((32 << 20) - (64 << 10), np.uint8)  # freed, as when a run has read its data: glibc then keeps lanes' pages
+    """Set up each strategy for a run in which all clients take part equally often."""
+    # Free a large block, as a run does after reading its data. glibc then keeps the pages of training buffers.
+    np.empty((32 << 20) - (64 << 10), np.uint8)
     data = workload.data()
     count = workload.clients
-    people = Population(np.full(count, workload.examples), np.full(count, 1 / count))
+    population = Population(np.full(count, workload.examples), np.full(count, 1 / count))
     stream = np.random.default_rng(1)
     epochs = [np.split(stream.permutation(count), count // workload.cohort) for _ in range(8)]
     cohorts = [np.sort(cohort) for epoch in epochs for cohort in epoch]
-    found = {}
+    by_name = {}
     for name, rule in RULES.items():
         correction = rule.corrected_by()
         halves = () if correction is None else (correction,)
@@ -65,15 +66,15 @@ def benches(workload: Workload) -> dict[str, Bench]:
         plan = HostPlan(
             workload.model, workload.work, 1, memory="float32" if names else None, memories=names, halves=halves
         )
-        strategy = RuleStrategy(rule, people, lambda round: cohorts[(round - 1) % len(cohorts)], 1)
+        strategy = RuleStrategy(rule, population, lambda round: cohorts[(round - 1) % len(cohorts)], 1)
         grid = SerialGrid(plan, data, 1)
         strategy.begin(grid.host.trainer.create_initial_model())
-        found[name] = Bench(strategy, grid)
-    return found
+        by_name[name] = Bench(strategy, grid)
+    return by_name
 
 
 def measure(workload: Workload, seconds: float) -> dict[str, list[float]]:
-    """Return the seconds of each rule's rounds, the rules taking turns for `seconds` each."""
+    """Return the CPU seconds of each strategy's rounds. The strategies alternate until each has run for `seconds`."""
     rules = benches(workload)
     first = workload.clients // workload.cohort
     taken: dict[str, list[float]] = {name: [] for name in rules}
@@ -92,12 +93,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("workloads", nargs="*", metavar="W1 W2 W3")
     parser.add_argument("--seconds", type=float, default=10.0, help="seconds of CPU time per strategy")
-    chosen = parser.parse_args()
-    for name in chosen.workloads or ("W1", "W2"):
+    options = parser.parse_args()
+    for name in options.workloads or ("W1", "W2"):
         workload = WORKLOADS[name]
-        found = measure(workload, chosen.seconds)
-        for rule, taken in found.items():
-            share = median(plain / own for plain, own in zip(found["fedavg"], taken, strict=True))
+        timings = measure(workload, options.seconds)
+        for rule, taken in timings.items():
+            share = median(plain / own for plain, own in zip(timings["fedavg"], taken, strict=True))
             rate = workload.cohort / median(taken)
             sys.stdout.write(f"{name}  {rule:10} {rate:10,.0f} client updates/s  {share:.3f}\n")
 

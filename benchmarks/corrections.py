@@ -37,24 +37,23 @@ NAMES = ("scaffold", "feddyn", "fedadmm", "mime-lite")
 ROUNDS, LAST = 1500, 200
 
 
-def ends(rule: Rule) -> str:
-    """Return where a rule ends, or between what it wanders."""
+def describe_final_value(rule: Rule) -> str:
+    """Return a strategy's final parameter as text, or the range of its last rounds if it does not converge."""
     with np.errstate(all="ignore"):
-        seen = [float(now.params[0]) for now in play(rule, Problem(), draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7))][
-            -LAST:
-        ]
-    low, high = min(seen), max(seen)
-    if not np.isfinite(seen).all() or max(-low, high) > 1e3:
+        states = play(rule, Problem(), draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7))
+        values = [float(state.params[0]) for state in states][-LAST:]
+    low, high = min(values), max(values)
+    if not np.isfinite(values).all() or max(-low, high) > 1e3:
         return "diverges"
-    return f"{seen[-1]:.4f}" if high - low < 1e-6 else f"{low:.2f} to {high:.2f}"
+    return f"{values[-1]:.4f}" if high - low < 1e-6 else f"{low:.2f} to {high:.2f}"
 
 
 def table() -> str:
-    """Return the table."""
+    """Return a Markdown table of the final parameter for each strategy and drift correction."""
     lines = [f"| rule | none | {' | '.join(NAMES)} |", "|---|--:|" + "--:|" * len(NAMES)]
     for name, rule in RULES.items():
         corrected = (replace(rule, correction=catalogue()[word]()) for word in NAMES)
-        lines.append(f"| {name} | {' | '.join(ends(one) for one in (rule, *corrected))} |")
+        lines.append(f"| {name} | {' | '.join(describe_final_value(one) for one in (rule, *corrected))} |")
     return "\n".join(lines)
 
 

@@ -2,7 +2,7 @@
 
     python benchmarks/damage.py [--damages 500] [--seed 0] [--whole 20]
 
-For each kind of damage, it prints how often it was detected (`told`, exit code 1), was missed (`silent`, exit code 0),
+For each kind of damage, it prints how often it was detected (exit code 1), was missed (exit code 0),
 or caused another exit code or a traceback. Every damaged run is checked against its checksums. The first `--whole` of
 them also go through the complete command, which trains again.
 """
@@ -35,41 +35,41 @@ SCENARIO = {
 
 
 def flip(content: bytes, random: random.Random) -> bytes:
-    """Return the content with one bit turned over."""
+    """Return a file's content with one random bit flipped."""
     place = random.randrange(len(content))
     return content[:place] + bytes([content[place] ^ (1 << random.randrange(8))]) + content[place + 1 :]
 
 
 def cut(content: bytes, random: random.Random) -> bytes:
-    """Return a beginning of the content."""
+    """Return a file's content truncated at a random position."""
     return content[: random.randrange(len(content))]
 
 
 def drop(content: bytes, random: random.Random) -> bytes:
-    """Return the content without one byte."""
+    """Return a file's content with one random byte removed."""
     place = random.randrange(len(content))
     return content[:place] + content[place + 1 :]
 
 
 def append(content: bytes, random: random.Random) -> bytes:
-    """Return the content and some bytes more."""
+    """Return a file's content with random bytes appended."""
     return content + random.randbytes(random.randrange(1, 40))
 
 
 def garbage(content: bytes, random: random.Random) -> bytes:
-    """Return as many bytes that mean nothing."""
+    """Return random bytes of the same length as a file's content."""
     return random.randbytes(len(content))
 
 
 def remove(content: bytes, random: random.Random) -> None:
-    """Return nothing: the file goes."""
+    """Return None, which means that the file is deleted."""
 
 
 KINDS: tuple[Callable[[bytes, random.Random], bytes | None], ...] = (flip, cut, drop, append, garbage, remove)
 
 
 def damaged(folder: Path, place: Path, random: random.Random) -> tuple[Path, str, str]:
-    """Copy a run and damage one file of the copy; return the copy, the kind and the file."""
+    """Copy a run folder and corrupt one file in it. Return the copy, the kind of damage and the file's name."""
     copy = Path(shutil.copytree(folder, place / "run", dirs_exist_ok=False))
     file = random.choice(sorted(path for path in copy.rglob("*") if path.is_file()))
     kind = random.choice(KINDS)
@@ -85,7 +85,7 @@ def damaged(folder: Path, place: Path, random: random.Random) -> tuple[Path, str
 
 
 def main() -> None:
-    """Damage, look, and print the table."""
+    """Corrupt many copies of a run, verify each, and print how often the damage was detected."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--damages", type=int, default=500)
     parser.add_argument("--seed", type=int, default=0)
@@ -101,16 +101,16 @@ def main() -> None:
             copy, kind, file = damaged(run.folder, place, source)
             row = table.setdefault(kind, Counter())
             try:
-                told = bool(find_damage(copy))
-                code = command(["verify", str(copy)]) if number < options.whole else int(told)
-                row[{0: "silent", 1: "told"}.get(code, f"exit {code}")] += 1
-                if code != 1 or not told:
+                detected = bool(find_damage(copy))
+                code = command(["verify", str(copy)]) if number < options.whole else int(detected)
+                row[{0: "missed", 1: "detected"}.get(code, f"exit {code}")] += 1
+                if code != 1 or not detected:
                     print(f"{kind} of {file}: exit {code}")
-            except Exception as error:  # what is counted here is that there is none
+            except Exception as error:  # Any exception is a bug in fedsim, so it is counted.
                 row["traceback"] += 1
                 print(f"{kind} of {file}: {type(error).__name__}: {error}")
             shutil.rmtree(place)
-    columns = ("told", "silent", "traceback", "exit 2", "exit 7")
+    columns = ("detected", "missed", "traceback", "exit 2", "exit 7")
     print(f"{'damage':10}" + "".join(f"{column:>11}" for column in columns))
     for kind, row in sorted(table.items()):
         print(f"{kind:10}" + "".join(f"{row[column]:11}" for column in columns))

@@ -1,8 +1,8 @@
-"""LoRA fine-tuning beside a plain peft loop and Flower's simulation: `python -m benchmarks.fine_tuning`.
+"""Compare LoRA fine-tuning in fedsim, a plain peft loop and Flower: `python -m benchmarks.fine_tuning`.
 
-Every contestant runs in a new process with one thread per worker. It loads the model, tokenizes the same table,
+Every system runs in a new process with one thread per worker. It loads the model, tokenizes the same table,
 takes the same number of AdamW steps on batches of the same shape, and computes the test loss before and after.
-The plain loop trains on the clients' rows in turn and averages nothing. The benchmark prints each contestant's CPU
+The plain loop trains on the clients' rows in turn and averages nothing. The benchmark prints each system's CPU
 time and peak memory, including its start and all its processes, and the size of fedsim's run folder.
 
 The first call downloads the model. Other models need `--model NAME`.
@@ -114,7 +114,7 @@ def run_peft(job: argparse.Namespace) -> float:
 
 
 def run_flower(job: argparse.Namespace) -> float:
-    """Flower's simulation with one worker. As in Flower's own examples, a client loads the model for each message."""
+    """Fine-tune in Flower with one worker. As in Flower's examples, a client loads the model for each message."""
     from huggingface_hub import constants
 
     os.environ |= {"HF_HUB_CACHE": constants.HF_HUB_CACHE, **offline_environment(Path(job.folder, "home"))}
@@ -152,15 +152,15 @@ def run_flower(job: argparse.Namespace) -> float:
     return losses[1]
 
 
-def measure(contestant: str, folder: Path) -> tuple[float, int]:
-    """Run a contestant, and return its CPU seconds and its peak bytes.
+def measure(system: str, folder: Path) -> tuple[float, int]:
+    """Run one system in a new process, and return its CPU seconds and its peak memory in bytes.
 
     The peak of one process is its largest resident size. With several, it is the largest sampled sum of their
     proportional sizes, which counts a shared page once.
     """
     import psutil
 
-    command = [sys.executable, "-m", "benchmarks.fine_tuning", *sys.argv[1:], "--run", contestant, "--folder", folder]
+    command = [sys.executable, "-m", "benchmarks.fine_tuning", *sys.argv[1:], "--run", system, "--folder", folder]
     seconds: dict[int, float] = {}
     peak = 0
     with open(folder / "log", "w") as log:
@@ -174,7 +174,7 @@ def measure(contestant: str, folder: Path) -> tuple[float, int]:
             time.sleep(0.5)
     child.returncode = os.waitstatus_to_exitcode(ended[1])
     if child.returncode:
-        sys.exit(f"{contestant} failed:\n{(folder / 'log').read_text()[-3000:]}")
+        sys.exit(f"{system} failed:\n{(folder / 'log').read_text()[-3000:]}")
     usage = ended[2]
     return max(usage.ru_utime + usage.ru_stime, sum(seconds.values())), max(1024 * usage.ru_maxrss, peak)
 
@@ -197,18 +197,18 @@ def main() -> None:
         return
     from fedsim.models.pretrained.files import find_snapshot
 
-    find_snapshot(job.model, ".", None, with_code=False)  # No contestant should pay for the download.
+    find_snapshot(job.model, ".", None, with_code=False)  # No system should pay for the download.
     with TemporaryDirectory() as name:
         folder, found = Path(name), {}
         write_tables(folder, job)
         print(f"{job.model}: {CLIENTS * job.rounds * job.steps} steps of {job.batch_size} x {job.tokens} tokens")
-        for contestant in job.only:
-            seconds, peak = found[contestant] = measure(contestant, folder)
-            line = f"{contestant:<7} {seconds:6.1f} CPU s  {peak / 1e6:6.0f} MB"
+        for system in job.only:
+            seconds, peak = found[system] = measure(system, folder)
+            line = f"{system:<7} {seconds:6.1f} CPU s  {peak / 1e6:6.0f} MB"
             line += f"  test loss {float((folder / 'loss').read_text()):.3f}"
-            if contestant != "peft" and "peft" in found:
+            if system != "peft" and "peft" in found:
                 line += f"  ({seconds / found['peft'][0]:.2f} x the time, {peak / found['peft'][1]:.2f} x the memory)"
-            if contestant == "fedsim":
+            if system == "fedsim":
                 size = sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file())
                 line += f"  run folder {size / 1e6:.1f} MB"
             print(line, flush=True)

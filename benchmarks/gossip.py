@@ -29,11 +29,11 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "corrected": {"preset": "corrected"},
     "common start": {"preset": "plain", "initialisation": "common"},
 }
-STARS = "-" * 78
+RULE = "-" * 78
 
 
 def digits(hidden: list[int], seed: int, rounds: int, **strategy: Any) -> dict[str, Any]:
-    """Fifty clients on an 8-regular graph, one step a round."""
+    """Return a gossip scenario on digits: fifty clients on an 8-regular graph, with one local step per round."""
     return {
         "name": "gossip",
         "seed": seed,
@@ -61,7 +61,7 @@ def phenomenon(rounds: int = 2500) -> None:
     """Print steps to 50 % accuracy for every variant, seed and depth."""
     for hidden in ([64, 64], [64] * 4):
         limit = rounds if len(hidden) == 2 else 600
-        print(f"\nsteps to 50 % mean node accuracy, {len(hidden) + 1} layers (at most {limit} steps)\n{STARS}")
+        print(f"\nsteps to 50 % mean node accuracy, {len(hidden) + 1} layers (at most {limit} steps)\n{RULE}")
         steps: dict[str, list[int]] = {}
         for name, options in VARIANTS.items():
             cells = []
@@ -77,9 +77,9 @@ def phenomenon(rounds: int = 2500) -> None:
 
 
 def scale(hosts: int, rounds: int = 6) -> None:
-    """Print seconds a round and peak memory of 1,000 clients with 20,000 parameters each."""
+    """Print the seconds per round and the peak memory of gossip among 1,000 clients with 20,000 parameters each."""
     engine = {"kind": "ray", "nodes": 4, "hosts": hosts} if hosts else {"kind": "serial"}
-    print(f"\n1,000 clients x 19,882 parameters, 8-regular, one step a round, {engine}\n{STARS}")
+    print(f"\n1,000 clients x 19,882 parameters, 8-regular, one step a round, {engine}\n{RULE}")
     for name, options in {
         "plain, untracked": {"preset": "plain", "track_variance": False},
         "plain": {"preset": "plain"},
@@ -99,7 +99,7 @@ def scale(hosts: int, rounds: int = 6) -> None:
 
 
 def merging(count: int = 1000, repeats: int = 5) -> None:
-    """Print what one merge of 1,000 models costs, with and without the correction."""
+    """Print the CPU time to merge 1,000 gossip models, with and without variance correction."""
     layout = Layout(
         ("a", "a.bias", "b", "b.bias", "c", "c.bias"), ((108, 64), (108,), (108, 108), (108,), (10, 108), (10,))
     )
@@ -123,17 +123,17 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
         merge(made, out, parts, correct=correct)
         return process_time() - owned, owned - began
 
-    print(f"\none merge of {count} models of {layout.size} parameters, 8 neighbours each, CPU seconds\n{STARS}")
+    print(f"\none merge of {count} models of {layout.size} parameters, 8 neighbors each, CPU seconds\n{RULE}")
     times: dict[str, list[tuple[float, float]]] = {"plain": [], "corrected": []}
-    for _ in range(repeats):  # in turns, and in CPU seconds: other work on the machine counts for neither
+    for _ in range(repeats):  # Alternate and measure CPU time, so that other load affects neither side.
         times["plain"].append(once(nothing, False))
         times["corrected"].append(once(tensors, True))
     plain = median(taken for taken, _ in times["plain"])
     corrected, owner = (median(column) for column in zip(*times["corrected"], strict=True))
     print(f"plain merge                    {plain:.3f} s")
     print(f"corrected merge                {corrected:.3f} s   (+ {100 * (corrected / plain - 1):.0f} % of plain)")
-    print(f"variances, once by the owner   {owner:.3f} s   (+ {100 * owner / plain:.0f} % of plain)")
-    print(f"the correction's share of the whole {100 * (corrected + owner - plain) / (corrected + owner):.0f} %")
+    print(f"variances, once per client      {owner:.3f} s   (+ {100 * owner / plain:.0f} % of plain)")
+    print(f"the correction's share of the total {100 * (corrected + owner - plain) / (corrected + owner):.0f} %")
 
 
 def figure(path: str, rounds: int = 200) -> None:
@@ -160,7 +160,7 @@ def figure(path: str, rounds: int = 200) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Run what was asked for, or everything."""
+    """Run the measurement named on the command line, or all of them."""
     asked, rest = (arguments[0], arguments[1:]) if arguments else ("all", [])
     if asked in ("all", "phenomenon"):
         phenomenon()

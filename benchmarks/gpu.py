@@ -63,7 +63,7 @@ def round_seconds(workload: Workload, device: str, rounds: int) -> list[str]:
 
 
 def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple[str, float, float]:
-    """Return how the cohort was trained, examples a second (median over rounds), and peak device memory in GB."""
+    """Return the kernel used, the median training examples per second, and the peak device memory in GB."""
     trainer = Trainer(workload.model, replace(workload.work, lane=lane), workload.data(), 1, device)
     params, stream = trainer.create_initial_model(), np.random.default_rng(1)
     if device == "cuda":
@@ -74,7 +74,7 @@ def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple
         cohort = np.sort(stream.choice(workload.clients, workload.cohort, replace=False))
         began = perf_counter()
         examples = sum(int(result.examples.sum()) for result in trainer.train_lanes(params, cohort, len(taken) + 1))
-        taken.append((perf_counter() - began) / examples)  # reading the losses has waited for the device
+        taken.append((perf_counter() - began) / examples)  # Reading the losses has waited for the device.
     memory = torch.cuda.max_memory_allocated() / 1e9 if device == "cuda" else 0.0
     return f"{trainer.plan.kernel}, {trainer.plan.lane} a lane", 1 / median(taken[1:]), memory
 
@@ -94,7 +94,7 @@ def same_bits(workload: Workload, device: str) -> bool:
 
 
 def study_lanes(device: str, runs: int, turns: int = 3) -> str:
-    """Return a table of a round's training in many runs as large as the quickstart, each from parameters of its own."""
+    """Return a table that compares training many small runs in one batched operation with training them one by one."""
     one = WORKLOADS["Q"]
     workload = replace(one, clients=runs * one.cohort)
     trainer = Trainer(workload.model, replace(workload.work, lane=workload.clients), workload.data(), 1, device)
@@ -127,16 +127,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--runs", type=int, default=100, help="number of small runs that train in one lane")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
-    given = parser.parse_args(arguments)
-    if given.device == "cuda" and not torch.cuda.is_available():
-        sys.exit("no CUDA device here: this benchmark needs one (--device cpu only tries the script)")
+    options = parser.parse_args(arguments)
+    if options.device == "cuda" and not torch.cuda.is_available():
+        sys.exit("this benchmark needs a CUDA device; to try the script without one, pass --device cpu")
     rows, systems = [], []
-    for name in given.cases or CASES:
-        workload = replace(CASES[name], examples=given.examples or CASES[name].examples)
-        systems.append([name, *round_seconds(workload, given.device, given.rounds)])
+    for name in options.cases or CASES:
+        workload = replace(CASES[name], examples=options.examples or CASES[name].examples)
+        systems.append([name, *round_seconds(workload, options.device, options.rounds)])
         with restoring_gpu_settings():  # the next case's plain loop must run with PyTorch's defaults
-            slow, fast = (rate(workload, lane, given.device, given.seconds) for lane in (1, "auto"))
-        bits = "yes" if same_bits(workload, given.device) else "NO"
+            slow, fast = (rate(workload, lane, options.device, options.seconds) for lane in (1, "auto"))
+        bits = "yes" if same_bits(workload, options.device) else "NO"
         speedup = f"{fast[1] / slow[1]:.1f}"
         rows.append([name, fast[0], f"{slow[1]:,.0f}", f"{fast[1]:,.0f}", speedup, f"{fast[2]:.2f}", bits])
         print(rows[-1], file=sys.stderr)
@@ -149,11 +149,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "GB on the device",
         "same bits, 1 and 2 hosts",
     ]
-    device = torch.cuda.get_device_name() if given.device == "cuda" else "cpu"
-    tables = table(["seconds per round", *SYSTEMS], systems), table(header, rows), study_lanes(given.device, given.runs)
+    device = torch.cuda.get_device_name() if options.device == "cuda" else "cpu"
+    tables = (
+        table(["seconds per round", *SYSTEMS], systems),
+        table(header, rows),
+        study_lanes(options.device, options.runs),
+    )
     text = "\n\n".join([*tables, f"On {device}. {circumstances()}."])
     print(text)
-    if given.save:
+    if options.save:
         save("GPU", text)
 
 

@@ -20,7 +20,7 @@ from fedsim.clients.training import Trainer
 
 
 def measure(workload: Workload, seconds: float) -> dict[str, float]:
-    """Return the median updates per second of each kernel, the kernels taking turns."""
+    """Return the median client updates per second of each training kernel. The kernels alternate round by round."""
     examples = workload.data()
     trainers = {}
     for lane in workload.lanes:

@@ -37,7 +37,7 @@ from fedsim.metrics.summary import read_summary
 
 
 def scenario(strategy: str, engine: str, rounds: int) -> dict[str, object]:
-    """Return a run of stateful clients that saves often."""
+    """Return a scenario with frequent checkpoints, for killing and resuming."""
     return {
         "name": f"kills-{strategy}",
         "seed": 2,
@@ -54,39 +54,39 @@ def scenario(strategy: str, engine: str, rounds: int) -> dict[str, object]:
 
 
 def rows(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Return the reproducible rows of the store and of rounds.csv."""
+    """Return a run's metrics without timings, as read from the database and from rounds.csv."""
     stored = run.rounds[~run.rounds["metric"].str.endswith("_s")].sort_values(["metric", "round"])
     table = pd.read_csv(run.folder / "rounds.csv", dtype=str)
     return stored[["metric", "round", "value"]].reset_index(drop=True), table[[c for c in table if c[-2:] != "_s"]]
 
 
 def same(run: Run, reference: Run) -> bool:
-    """Whether a run ended as the undisturbed one, and left nothing temporary."""
+    """Return whether a run has the same results as an uninterrupted one, and left no temporary files."""
     equal = run.summary["params_sha256"] == reference.summary["params_sha256"]
     equal &= all(mine.equals(other) for mine, other in zip(rows(run), rows(reference), strict=True))
     return equal and not list(run.folder.rglob("*.tmp"))
 
 
 def finished(folder: Path) -> Run:
-    """Return the run that ended in a folder."""
+    """Return the finished run that is stored in a folder."""
     summary = read_summary(folder)
     return Run(summary["run"], folder, summary["store"], summary)
 
 
-def at_random(place: Path, options: argparse.Namespace) -> bool:
-    """Kill a command from outside until it has been killed often enough."""
+def at_random(workspace: Path, options: argparse.Namespace) -> bool:
+    """Kill and resume a run at random times, `--kills` times. Return whether its results are unchanged."""
     content = scenario(options.strategy, options.engine, options.rounds)
-    reference = fedsim.run(content | {"engine": {"kind": "serial"}}, out=place / "reference" / "run")
-    file, folder = place / "s.yaml", place / "killed" / "run"
+    reference = fedsim.run(content | {"engine": {"kind": "serial"}}, out=workspace / "reference" / "run")
+    file, folder = workspace / "s.yaml", workspace / "killed" / "run"
     file.write_text(json.dumps(content))
-    dice = random.Random(options.seed)
+    generator = random.Random(options.seed)
     kills = 0
     while True:
         begun = (folder / ".run.json").exists()
         what = ["resume", str(folder)] if begun else ["run", str(file), "--out", str(folder), "--overwrite"]
         process = subprocess.Popen([sys.executable, "-m", "fedsim", *what, "--quiet"], stderr=subprocess.PIPE)
         try:
-            wait = None if kills >= options.kills else dice.uniform(*options.between)
+            wait = None if kills >= options.kills else generator.uniform(*options.between)
             _, errors = process.communicate(timeout=wait)
         except subprocess.TimeoutExpired:
             process.kill()
@@ -102,27 +102,27 @@ def at_random(place: Path, options: argparse.Namespace) -> bool:
         return same(finished(folder), reference)
 
 
-def on_ray(place: Path, options: argparse.Namespace) -> bool:
-    """Kill one part of a run on Ray after another."""
+def on_ray(workspace: Path, options: argparse.Namespace) -> bool:
+    """Kill one Ray process in each of several runs. Return whether all runs recovered with unchanged results."""
     content = scenario(options.strategy, "serial", 60)
     content["client"] = {"local_steps": 100, "batch_size": 8}
-    reference = fedsim.run(content, out=place / "reference" / "run")
+    reference = fedsim.run(content, out=workspace / "reference" / "run")
     content["engine"] = {"kind": "ray", "hosts": 2}
-    dice = random.Random(options.seed)
+    generator = random.Random(options.seed)
     good = True
     for number in range(options.kills):
         victim = list(CODES)[number % len(CODES)]
-        folder = place / str(number) / "run"
-        wrong = killed_at_random(folder, content, victim, dice, 60)
+        folder = workspace / str(number) / "run"
+        wrong = killed_at_random(folder, content, victim, generator, 60)
         if not wrong and not same(finished(folder), reference):
-            wrong = "other bits or rows than an undisturbed serial run"
-        print(f"kill {number + 1}, {victim}: {wrong or 'as documented, the same bits'}", flush=True)
+            wrong = "the results differ from those of an uninterrupted serial run"
+        print(f"kill {number + 1}, {victim}: {wrong or 'as documented, with identical results'}", flush=True)
         good &= not wrong
     return good
 
 
-def ended(content: dict[str, object], folder: Path, stop_at: int | None) -> int:
-    """Run or resume in a child that kills itself at its Nth point; return its exit status."""
+def run_in_child(content: dict[str, object], folder: Path, stop_at: int | None) -> int:
+    """Run or resume in a child process that kills itself at crash point `stop_at`. Return its exit status."""
     child = os.fork()
     if child == 0:
         seen = 0
@@ -145,19 +145,19 @@ def ended(content: dict[str, object], folder: Path, stop_at: int | None) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def sweep(place: Path, options: argparse.Namespace) -> bool:
-    """Kill at the Nth point for every N, and each recovery at its own Nth point modulo eleven."""
+def sweep(workspace: Path, options: argparse.Namespace) -> bool:
+    """Kill a run at each crash point in turn, and each resumed run once. Return whether the results are unchanged."""
     content = scenario(options.strategy, "serial", 12)
-    reference = fedsim.run(content, out=place / "reference" / "run")
+    reference = fedsim.run(content, out=workspace / "reference" / "run")
     good, number = True, 0
     while True:
         number += 1
-        folder = place / str(number) / "run"
-        if ended(content, folder, number) == 0:
-            print(f"{number - 1} points, all {'equal' if good else 'but those above equal'}")
+        folder = workspace / str(number) / "run"
+        if run_in_child(content, folder, number) == 0:
+            print(f"{number - 1} points, all {'equal' if good else 'equal except those above'}")
             return good
-        ended(content, folder, 1 + number % 11)
-        if ended(content, folder, None) != 0 or not same(finished(folder), reference):
+        run_in_child(content, folder, 1 + number % 11)
+        if run_in_child(content, folder, None) != 0 or not same(finished(folder), reference):
             print(f"point {number}: differs", flush=True)
             good = False
 

@@ -1,11 +1,11 @@
-"""Memory and speed of lazy datasets: `python -m benchmarks.lazy [--images 2000] [--pairs 3] [--only memory|speed]`.
+"""Measure lazily loaded datasets: `python -m benchmarks.lazy [--images 2000] [--pairs 3] [--only memory|speed]`.
 
 A small CNN trains on JPEG files of 320 x 256 pixels, cropped at random to 224 x 224, on one thread.
 
 - Memory: the peak resident size of a whole run, on `--images` images and on ten times as many. A fifth of them are
   the test set. With `--tiny-test`, the test set has four images, which shows the memory of training alone.
 - Speed: the CPU time of a whole run against a plain `DataLoader` loop with the same Dataset, model and number
-  of steps. The contestants take turns in one process, and the median of the ratios is printed.
+  of steps. The two alternate in one process, and the median of the ratios is printed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ DISTINCT = 40
 
 
 class Photos(Dataset[tuple[torch.Tensor, int]]):
-    """Class folders with the usual augmentation, as a user would write them."""
+    """A Dataset of JPEG files in one folder per class, with random crops and flips, as a user would write it."""
 
     def __init__(self, folder: str) -> None:
         self.files = sorted(str(file) for file in Path(folder).glob("*/*.jpg"))
@@ -105,7 +105,7 @@ def peak_megabytes(settings: dict[str, Any], folder: Path) -> float:
 
 
 def plain_seconds(train: str, rounds: int) -> float:
-    start = time.process_time()  # Both contestants list the files and build the model within the measured time.
+    start = time.process_time()  # Both systems list the files and build the model within the measured time.
     dataset, net = Photos(train), Net()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
     loader = DataLoader(dataset, BATCH, sampler=RandomSampler(dataset, num_samples=rounds * CLIENTS * STEPS * BATCH))

@@ -24,8 +24,8 @@ from fedsim.metrics.peak_rss import list_process_tree
 ROUNDS = 20
 
 
-def proportional(process: int) -> int:
-    """Return a process's own bytes and its share of those that it shares; 0 for one that has ended."""
+def read_pss(process: int) -> int:
+    """Return a process's proportional set size (PSS) in bytes, or 0 if the process has ended."""
     try:
         lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
     except OSError:
@@ -33,18 +33,18 @@ def proportional(process: int) -> int:
     return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
 
 
-def held(kind: str) -> tuple[int, int]:
-    """Run W1 on an engine; return both sums in bytes."""
+def measure_memory(kind: str) -> tuple[int, int]:
+    """Run workload W1 on an engine. Return the summed peak resident sizes and the summed PSS of its processes."""
     workload, found = WORKLOADS["W1"], []
 
-    def look(round: int, _: object) -> None:
+    def record(round: int, _: object) -> None:
         if round == ROUNDS:
-            found.append(sum(map(proportional, list_process_tree(os.getpid()))))
+            found.append(sum(map(read_pss, list_process_tree(os.getpid()))))
 
     with tempfile.TemporaryDirectory() as folder:
         data = workload.write(Path(folder) / "data.npz")
         scenario = workload.scenario(data, ROUNDS, {"kind": kind, "nodes": 2, "hosts": 2})
-        run = fedsim.run(scenario, out=Path(folder) / "run", callbacks=[look])
+        run = fedsim.run(scenario, out=Path(folder) / "run", callbacks=[record])
     return run.summary["peak_rss_bytes"], found[0]
 
 
@@ -54,7 +54,7 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     given = parser.parse_args()
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as fresh:
-        turns = [[*fresh.map(held, ("processes", "ray"))] for _ in range(given.turns)]
+        turns = [[*fresh.map(measure_memory, ("processes", "ray"))] for _ in range(given.turns)]
     rows = []
     for k, name in enumerate(("peak resident sizes, shared pages in each", "proportional sizes, shared pages once")):
         figures = [(ours[k] / 1e9, rays[k] / 1e9, ours[k] / rays[k]) for ours, rays in turns]

@@ -20,20 +20,20 @@ from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS
 
 CASES = [("W1", 2, 200), ("W1", 4, 200), ("W2", 2, 60), ("W2", 4, 60), ("W3", 4, 10)]
-"""Workload, nodes, rounds."""
+"""The measured cases, as (workload, number of nodes, number of rounds)."""
 LONG = 1000
 PART = 100
 PHASES = ("choose_s", "send_s", "ship_s", "reduce_s", "record_s")
 
 
 def measure(workload: str, nodes: int, rounds: int) -> pd.DataFrame:
-    """Return a run's phases in ms, a row each round but the first; `beside` is what is not training."""
+    """Return the milliseconds of each phase for every round but the first. `overhead` excludes training."""
     with tempfile.TemporaryDirectory() as folder:
         data = WORKLOADS[workload].write(Path(folder) / "data.npz")
         engine = {"kind": "ray", "nodes": nodes, "hosts": 2}
         run = fedsim.run(WORKLOADS[workload].scenario(data, rounds, engine), out=Path(folder) / "run")
         wide = run.rounds.pivot_table(index="round", columns="metric", values="value").loc[2:] * 1e3
-    return wide.assign(beside=wide["round_s"] - wide["train_s"])
+    return wide.assign(overhead=wide["round_s"] - wide["train_s"])
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -45,12 +45,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     rows = []
     for workload, nodes, rounds in CASES:
         found = measure(workload, nodes, rounds).median()
-        share = f"{found['beside']:.2f} ({found['beside'] / found['round_s']:.0%})"
+        share = f"{found['overhead']:.2f} ({found['overhead'] / found['round_s']:.0%})"
         numbers = [f"{found[name]:.2f}" for name in ("round_s", "train_s")]
         rows.append([f"{workload}, {nodes} nodes", *numbers, share, *(f"{found[name]:.2f}" for name in PHASES)])
         sys.stderr.write(f"{rows[-1]}\n")
     header = ["", "round", "training (slower host)", "overhead", *(name.removesuffix("_s") for name in PHASES)]
-    long = measure("W1", 2, LONG)["beside"]
+    long = measure("W1", 2, LONG)["overhead"]
     first, last = long.iloc[:PART].median(), long.iloc[-PART:].median()
     text = f"Milliseconds per round on two Ray hosts, medians.\n\n{table(header, rows)}\n\n"
     text += f"Overhead of W1 on 2 nodes: {first:.2f} ms in the first {PART} rounds of {LONG:,}, "

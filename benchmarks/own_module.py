@@ -33,27 +33,27 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=150)
     parser.add_argument("--pairs", type=int, default=5)
-    chosen = parser.parse_args()
+    options = parser.parse_args()
     with TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "net.py").write_text(NET)
-        for word, hidden in (("W1", []), ("W2", [200])):
-            workload = WORKLOADS[word]
-            scenario = workload.scenario(workload.write(folder / f"{word}.npz"), chosen.rounds, {"kind": "serial"})
-            shipped = {"name": "mlp", "hidden": hidden, "init": "module"}
-            models = {"shipped": shipped, "reference": {"name": f"{folder / 'net.py'}:Net", "hidden": hidden}}
+        for label, hidden in (("W1", []), ("W2", [200])):
+            workload = WORKLOADS[label]
+            scenario = workload.scenario(workload.write(folder / f"{label}.npz"), options.rounds, {"kind": "serial"})
+            builtin = {"name": "mlp", "hidden": hidden, "init": "module"}
+            models = {"builtin": builtin, "custom": {"name": f"{folder / 'net.py'}:Net", "hidden": hidden}}
             rates: dict[str, list[float]] = {kind: [] for kind in models}
             hashes = set()
-            for pair in range(chosen.pairs):
+            for pair in range(options.pairs):
                 for kind, model in list(models.items())[:: 1 if pair % 2 else -1]:
                     run = fedsim.run({**scenario, "model": model}, out=folder / "run", overwrite=True)
                     rows = run.rounds[(run.rounds.metric == "round_s") & (run.rounds["round"] > 5)]
                     rates[kind].append(1.0 / float(rows.value.median()))
                     hashes.add(run.summary["params_sha256"])
-            assert len(hashes) == 1, f"{word}: not the same bits"
+            assert len(hashes) == 1, f"{label}: the results are not bitwise identical"
             medians = {kind: median(found) for kind, found in rates.items()}
-            told = "  ".join(f"{kind} {rate:8.1f} rounds/s" for kind, rate in medians.items())
-            print(f"{word}  {told}  ratio {medians['reference'] / medians['shipped']:.3f}  same bits")
+            rates_text = "  ".join(f"{kind} {rate:8.1f} rounds/s" for kind, rate in medians.items())
+            print(f"{label}  {rates_text}  ratio {medians['custom'] / medians['builtin']:.3f}  identical results")
 
 
 if __name__ == "__main__":

@@ -24,8 +24,8 @@ ROUND_S = 0.010
 COHORT = 100
 
 
-def told(rounds: int) -> list[RoundDone]:
-    """Return rounds with 25 metrics and 100 participants each."""
+def make_events(rounds: int) -> list[RoundDone]:
+    """Return synthetic events for `rounds` rounds, each with 25 metrics and 100 participants."""
     names = [metric.name for metric in METRICS.values() if metric.column and metric.name != "round"][:25]
     rng = np.random.default_rng(1)
     return [
@@ -39,8 +39,8 @@ def told(rounds: int) -> list[RoundDone]:
     ]
 
 
-def each(call: Callable[[RoundDone], None], events: list[RoundDone], pause_s: float) -> list[float]:
-    """Time one call per event, with a round's pause in between, as in a run."""
+def time_calls(call: Callable[[RoundDone], None], events: list[RoundDone], pause_s: float) -> list[float]:
+    """Return the seconds that `call` takes for each event, with a pause between calls as in a real run."""
     taken = []
     for event in events:
         begin = time.perf_counter()
@@ -57,8 +57,8 @@ def show(what: str, seconds: list[float]) -> None:
     print(f"{what:<44} {quantiles}   mean {share:.3f} % of 10 ms")
 
 
-def cpu_behind(folder: Path, events: list[RoundDone]) -> float:
-    """Return the processor seconds a round costs the database's thread when batches are of 0.25 s."""
+def measure_database_thread(folder: Path, events: list[RoundDone]) -> float:
+    """Return the CPU seconds per round that the database thread needs when it writes every 0.25 s."""
     batch = int(0.25 / ROUND_S)
     with Store(folder / "behind.db") as store:
         begin = time.process_time()
@@ -71,24 +71,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=1000)
     rounds = parser.parse_args().rounds
-    events = told(rounds)
+    events = make_events(rounds)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         start: Event = RunStarted(run="bench", name="b", strategy="fedavg", seed=1, num_clients=COHORT, rounds=rounds)
         with Recorder([DatabaseSink(folder / "fedsim.db", folder / "spool.jsonl")]) as recorder:
             recorder.emit(start)
-            show("emit, store at rest", each(recorder.emit, events, ROUND_S))
+            show("emit, working database", time_calls(recorder.emit, events, ROUND_S))
             begin = time.perf_counter()
             recorder.flush()
             print(f"{'flush before a checkpoint':<44} {(time.perf_counter() - begin) * 1e3:14.2f} ms")
         (folder / "broken.db").write_text("no database, but long enough for the header of one" * 20)
         with Recorder([DatabaseSink(folder / "broken.db", folder / "spool.jsonl")]) as recorder:
             recorder.emit(start)
-            show("emit, store broken (spool)", each(recorder.emit, events[: rounds // 4], ROUND_S))
+            show(
+                "emit, broken database (buffered in a file)", time_calls(recorder.emit, events[: rounds // 4], ROUND_S)
+            )
         names = columns([*events[0].values])
         with RoundsCsv(folder / "rounds.csv", names) as csv:
-            show("a row of rounds.csv, flushed", each(lambda e: csv.add(e.round, e.values), events, 0.0))
-        behind = cpu_behind(folder, events)
+            show("a row of rounds.csv, flushed", time_calls(lambda e: csv.add(e.round, e.values), events, 0.0))
+        behind = measure_database_thread(folder, events)
         print(f"{'the database thread, processor time':<44} {behind * 1e6:14.1f} us   {behind / ROUND_S:.2%} of 10 ms")
 
 

@@ -34,7 +34,7 @@ IMAGES = "images.npz"
 
 
 def million(strategy: str, clients: int, size: int, rounds: int) -> dict[str, Any]:
-    """Return a scenario of many clients whose examples are made when they come."""
+    """Return a scenario with many synthetic clients, whose examples are generated on demand."""
     return {
         "name": f"{clients} clients",
         "seed": 1,
@@ -50,7 +50,7 @@ def million(strategy: str, clients: int, size: int, rounds: int) -> dict[str, An
 
 
 def memories(rounds: int) -> dict[str, Any]:
-    """Return a scenario whose clients' last updates are 6.6 MB each and live on disk; two examples a client."""
+    """Return a FedVARP scenario whose stored updates take 6.6 MB per client and are kept on disk."""
     few = replace(WORKLOADS["W3"], clients=10_000, cohort=100, examples=2)
     scenario = few.scenario(Path(IMAGES), rounds, {"kind": "serial"})
     return scenario | {"strategy": {"name": "fedvarp"}, "memory": {"tier": "disk"}}
@@ -70,8 +70,8 @@ def cases(rounds: int) -> dict[str, dict[str, dict[str, Any]]]:
 
 
 def measure(scenario: dict[str, Any]) -> dict[str, float]:
-    """Run one scenario in this process; return seconds a round by phase, and by how much the process has grown."""
-    import fedsim.engine.run.session  # noqa: F401 - what is imported is no growth
+    """Run a scenario in this process. Return the seconds per round of each phase, and the growth in memory."""
+    import fedsim.engine.run.session  # noqa: F401 - imports must not count as growth
     from fedsim.api import read
     from fedsim.engine.run.run import execute
 
@@ -102,7 +102,7 @@ def _resident() -> int:
 
 
 def row(label: str, found: dict[str, float]) -> list[str]:
-    """Return one line of the table."""
+    """Return the table row for one measured scenario."""
     seconds = [f"{found[name]:.3f}" for name in ("round_s", "choose_s", "train_s", "step_s", "record_s")]
     growth = [f"{found[name] / 1e9:.2f}" for name in ("growth_bytes", "disk_bytes")]
     return [label, f"{found['cohort_size']:,.0f}", *seconds, *growth]
@@ -114,24 +114,24 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--save", action="store_true", help="put the tables into benchmarks/results.md")
     parser.add_argument("--one", metavar="LABEL", help=argparse.SUPPRESS)
-    given = parser.parse_args(arguments)
-    known = cases(given.rounds)
-    if given.one:
-        scenario = {label: one for group in known.values() for label, one in group.items()}[given.one]
+    options = parser.parse_args(arguments)
+    known = cases(options.rounds)
+    if options.one:
+        scenario = {label: one for group in known.values() for label, one in group.items()}[options.one]
         print(json.dumps(measure(scenario)))
         return
     rows = []
     before = circumstances()
-    for case in given.cases or known:
+    for case in options.cases or known:
         for label in known[case]:
-            command = [sys.executable, "-m", "benchmarks.scale", "--one", label, "--rounds", str(given.rounds)]
+            command = [sys.executable, "-m", "benchmarks.scale", "--one", label, "--rounds", str(options.rounds)]
             done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True)
             rows.append(row(label, json.loads(done.stdout.splitlines()[-1])))
             print(rows[-1], file=sys.stderr)
     header = ["", "cohort", "s per round", "choose", "train", "step", "record", "memory growth, GB", "disk, GB"]
-    text = f"{table(header, rows)}\n\nSerial engine, 4 nodes, {given.rounds} rounds, medians. {before}."
+    text = f"{table(header, rows)}\n\nSerial engine, 4 nodes, {options.rounds} rounds, medians. {before}."
     print(text)
-    if given.save:
+    if options.save:
         save("Scale", text)
 
 

@@ -28,14 +28,14 @@ from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.fedstale import FedStale
 
 CASES = [(4, 10_000), (100, 10_000), (1_000, 10_000), (4, 1_000_000), (16, 1_000_000)]
-"""Nodes, and parameters d. One client lives on each node, and all of them take part."""
+"""The measured cases, as (number of nodes, number of parameters). Each node has one client, which always takes part."""
 ROUNDS = 5
 CLIENTS, NODES, DIGITS = 60, 3, 64 * 10 + 10
-"""Of the real runs: clients, nodes, parameters."""
+"""The numbers of clients, nodes and parameters in the real runs."""
 
 
 class Echo(NodeGrid):
-    """Nodes that answer at once with sums made beforehand."""
+    """A stand-in for the nodes that replies at once with precomputed sums, so that only the driver is timed."""
 
     def __init__(self, num_nodes: int, size: int) -> None:
         super().__init__(num_nodes)
@@ -43,11 +43,11 @@ class Echo(NodeGrid):
         self._tasks: dict[str, tuple[int, Any]] = {}
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Note who was asked."""
+        """Record the task that was sent to each node."""
         self._tasks.update({k: (self.node_of(m), records.decode_task(m.content)) for k, m in batch.items()})
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Answer."""
+        """Return the precomputed reply to each message."""
         return {key: records.encode_reply(self._reply(*self._tasks.pop(key))) for key in message_ids}
 
     def _reply(self, node: int, task: Any) -> Reply:
@@ -55,19 +55,19 @@ class Echo(NodeGrid):
         return Reply(node, task.round, task.clients, {name: self.sums.copy() for name in task.sums}, statistics)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """No node has anything to call."""
+        """Do nothing, because the stand-in nodes have no state."""
         return {}
 
     def describe(self) -> dict[str, Any]:
-        """Return nothing: this grid is in no summary."""
+        """Return an empty description, because this benchmark writes no run summary."""
         return {}
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because the stand-in nodes hold no resources."""
 
 
 def measure(nodes: int, size: int) -> tuple[float, float, float]:
-    """Return messages, bytes and seconds of the driver in one round, the median over rounds."""
+    """Return the driver's messages, bytes and median seconds per round."""
     population = Population(np.ones(nodes, np.int64), np.full(nodes, 1.0 / nodes), np.full(nodes, 0.5))
     strategy = RuleStrategy(FedStale(), population, lambda round: np.arange(nodes), nodes)
     strategy.begin(np.zeros(size, np.float32))
@@ -87,7 +87,7 @@ def measure(nodes: int, size: int) -> tuple[float, float, float]:
 
 
 def real(strategy: str, sums: int, hosts: int) -> tuple[float, float, int]:
-    """Return messages and bytes of a round of a real run, and bytes by the formula: everybody takes part."""
+    """Return the messages and bytes of one round of a real run, and the bytes that the formula predicts."""
     scenario = {
         "name": "traffic",
         "rounds": 3,
@@ -110,7 +110,7 @@ def main() -> None:
     )
     for nodes, size in CASES:
         messages, traffic, seconds = measure(nodes, size)
-        formula = nodes * size * (4 + 8 * 3)  # FedStale asks for two sums, the update's variance for one more
+        formula = nodes * size * (4 + 8 * 3)  # FedStale needs two sums, and the update variance a third.
         row = (f"{nodes:,}", f"{size:,}", f"{messages:,.0f}", f"{traffic:,.0f}", f"{formula:,}", f"{seconds * 1e3:.1f}")
         sys.stdout.write("| " + " | ".join(row) + " |\n")
     sys.stdout.write("\n| strategy | hosts | messages | bytes | bytes by the formula |\n|---|--:|--:|--:|--:|\n")

@@ -23,12 +23,12 @@ from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.participation.schedules.statistics import summarize_process
 
-WORKS = ("nothing", "statistics", "hash", "write and replay", "markov", "markov, last round alone", "uniform", "cyclic")
+CASES = ("nothing", "statistics", "hash", "write and replay", "markov", "markov, last round alone", "uniform", "cyclic")
 
 
-def work(name: str, clients: int, rounds: int) -> str:
-    """Do one work and say what came out of it."""
-    world = World(seed=1, num_clients=clients)
+def run_case(name: str, clients: int, rounds: int) -> str:
+    """Run one case of the benchmark, and return a short description of its result."""
+    environment = World(seed=1, num_clients=clients)
     bernoulli = Bernoulli(probabilities=0.01)
     configs: dict[str, Participation] = {
         "statistics": bernoulli,
@@ -37,18 +37,18 @@ def work(name: str, clients: int, rounds: int) -> str:
         "cyclic": Cyclic(probabilities=0.01),
     }
     if name in configs:
-        found = summarize_process(configs[name].process(world), rounds)
+        found = summarize_process(configs[name].process(environment), rounds)
         return f"mean cohort {found.sizes.mean():,.1f}, mean gap {found.rounds and _mean_gap(found.gaps):.1f}"
     if name == "hash":
-        return schedule_hash(bernoulli.process(world), rounds)[:16]
+        return schedule_hash(bernoulli.process(environment), rounds)[:16]
     if name == "write and replay":
         with tempfile.TemporaryDirectory() as folder:
             file = Path(folder) / "schedule.npz"
-            write_schedule(file, bernoulli.process(world), rounds)
-            replayed = schedule_hash(Schedule(file=str(file)).process(world), rounds)
+            write_schedule(file, bernoulli.process(environment), rounds)
+            replayed = schedule_hash(Schedule(file=str(file)).process(environment), rounds)
             return f"{replayed[:16]}, {file.stat().st_size / 1e6:.0f} MB"
     if name == "markov, last round alone":
-        return f"cohort {configs['markov'].process(world).cohort(rounds).size:,}"
+        return f"cohort {configs['markov'].process(environment).cohort(rounds).size:,}"
     return ""
 
 
@@ -60,17 +60,17 @@ def _mean_gap(gaps: object) -> float:
 
 
 def main() -> None:
-    """Print the table, or do one work when called with its name."""
+    """Print the table, or run a single case if its name is given."""
     clients, rounds = (int(word) for word in (sys.argv[1:3] or ("1000000", "1000")))
     if len(sys.argv) > 3:
         begin = perf_counter()
-        said = work(sys.argv[3], clients, rounds)
+        result = run_case(sys.argv[3], clients, rounds)
         seconds = perf_counter() - begin
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-        print(f"{sys.argv[3]:<26}{seconds:8.2f} s{1000 * seconds / rounds:9.2f} ms/round{peak:9.0f} MB peak   {said}")
+        print(f"{sys.argv[3]:<26}{seconds:8.2f} s{1000 * seconds / rounds:9.2f} ms/round{peak:9.0f} MB peak   {result}")
         return
     print(f"{clients:,} clients, {rounds:,} rounds, 1 %")
-    for name in WORKS:
+    for name in CASES:
         command = [sys.executable, "-m", "benchmarks.schedule", str(clients), str(rounds), name]
         subprocess.run(command, check=True)
 

@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[1]
 WIDTHS = (1280, 390)
 THEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 CHROMIUM = os.environ.get("FEDSIM_TEST_CHROMIUM", "/usr/bin/chromium")
-MADE = (
+SETUP_COMMANDS = (
     "new mine",
     "compare mine.yaml --strategies fedavg,fedstale:beta=0.5,fedvarp --seeds 3 --set rounds=60 --out runs/three -q",
     "run mine.yaml --set probe.every=20 --set strategy.name=fedvarp --out runs/one -q",
@@ -42,7 +42,7 @@ MADE = (
     "report runs/three --out three.html",
     "figure runs/three --y test_accuracy,test_loss --out figure.html",
 )
-"""Commands that make what is pictured."""
+"""The fedsim commands that create the runs and reports for the screenshots."""
 
 
 class _Quiet(SimpleHTTPRequestHandler):
@@ -61,7 +61,7 @@ def files(folder: Path) -> Iterator[str]:
 
 @contextmanager
 def live(store: Store) -> Iterator[str]:
-    """Serve the live page over loopback."""
+    """Serve the dashboard on a loopback port, and yield its address."""
     with open_listening_socket("127.0.0.1", 0) as opened:
         server = Server(create_app(store))
         thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
@@ -72,32 +72,34 @@ def live(store: Store) -> Iterator[str]:
 
 
 def faults(page: Page) -> list[str]:
-    """Collect from now on what a page complains of, or asks another machine for."""
-    found: list[str] = []
-    page.on("console", lambda told: found.append(told.text) if told.type in ("error", "warning") else None)
-    page.on("pageerror", lambda error: found.append(str(error)))
+    """Return a list that collects a browser page's errors, warnings and requests to other machines."""
+    problems: list[str] = []
+    page.on("console", lambda message: problems.append(message.text) if message.type in ("error", "warning") else None)
+    page.on("pageerror", lambda error: problems.append(str(error)))
     here = ("http://127.0.0.1", "data:", "blob:")
-    page.on("request", lambda asked: None if asked.url.startswith(here) else found.append(f"asked {asked.url}"))
-    return found
+    page.on(
+        "request", lambda request: None if request.url.startswith(here) else problems.append(f"requested {request.url}")
+    )
+    return problems
 
 
-def shoot(browser: Browser, places: dict[str, tuple[str, str]], out: Path) -> None:
-    """Picture pages by name: each is an address, and what is there when it is ready."""
+def shoot(browser: Browser, pages: dict[str, tuple[str, str]], out: Path) -> None:
+    """Save screenshots of pages. `pages` maps each name to an address and a selector that appears when it is ready."""
     for width in WIDTHS:
         for theme in THEMES:
             page = browser.new_page(viewport={"width": width, "height": 860}, color_scheme=theme)
-            told = faults(page)
-            for name, (address, ready) in places.items():
+            problems = faults(page)
+            for name, (address, ready) in pages.items():
                 page.goto("about:blank")
                 page.goto(address)
                 page.wait_for_selector(ready, timeout=120_000)
-                page.wait_for_timeout(400)  # charts settle
+                page.wait_for_timeout(400)  # Let the charts finish drawing.
                 page.screenshot(path=out / f"{name}-{width}-{theme}.png", full_page=True)
                 wide = cast(int, page.evaluate("document.documentElement.scrollWidth - innerWidth"))
-                told += [f"{wide} px too wide"] if wide > 0 else []
-                if told:
-                    print(f"{name} at {width}, {theme}: {'; '.join(told)}")
-                    told.clear()
+                problems += [f"{wide} px too wide"] if wide > 0 else []
+                if problems:
+                    print(f"{name} at {width}, {theme}: {'; '.join(problems)}")
+                    problems.clear()
             page.close()
 
 
@@ -111,7 +113,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
         os.chdir(folder)
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--headless", "--no-sandbox"])
-        for command in MADE:
+        for command in SETUP_COMMANDS:
             assert fedsim(shlex.split(command)) == 0, command
         written = {path.stem: path.name for path in Path().glob("*.html")} | {
             "comparison": "runs/three/comparison.html"

@@ -37,19 +37,19 @@ REPORTED = (
 )  # fmt: skip
 SCENARIO = "name: bench\nseed: {}\nclient: {{lr: 0.1}}\nstrategy: {{name: fedstale, beta: {}}}\n"
 FILLER = "".join(f"section{k}:\n  key: {k}\n  other: word\n" for k in range(60))
-"""As long as a resolved scenario is."""
+"""Text that pads a scenario to the length of a real resolved scenario."""
 
 
 def fill(file: Path, runs: int, rounds: int) -> None:
-    """Write the runs straight into the tables, as the recorder's thread would have over hours."""
+    """Write synthetic runs directly into the database's tables, which is much faster than recording them."""
     assert all(name in METRICS for name in REPORTED)
     begun = []
     with Store(file) as store:
         for k in range(runs):
             about = {"num_clients": 100, "rounds": rounds, "wall_time": float(k)}
             text = SCENARIO.format(k % 5, k // 5) + FILLER
-            told = {"scenario": text, "folder": str(file.parent / f"study{k // 50}" / name(k))}
-            begun.append(RunStarted(run=name(k), name="bench", strategy="fedstale", seed=k % 5, **told, **about))
+            origin = {"scenario": text, "folder": str(file.parent / f"study{k // 50}" / name(k))}
+            begun.append(RunStarted(run=name(k), name="bench", strategy="fedstale", seed=k % 5, **origin, **about))
         store.write(begun)
         tags.add(store, [name(k) for k in range(0, runs, 7)], "seventh", "as in the paper")
     rng = np.random.default_rng(1)
@@ -84,7 +84,7 @@ def cohorts(run: str, rounds: int, rng: np.random.Generator) -> Iterator[tuple[s
 
 
 def timed(what: str, times: int, call: Callable[[int], int]) -> None:
-    """Call again and again, about another run each time, and show the quantiles."""
+    """Time `times` calls, each for another run, and print the median and the 95th percentile."""
     seconds, spent, size = [], [], 0
     for k in range(times):
         begin, used = time.perf_counter(), time.process_time()
@@ -92,8 +92,8 @@ def timed(what: str, times: int, call: Callable[[int], int]) -> None:
         seconds.append(time.perf_counter() - begin)
         spent.append(time.process_time() - used)
     low, high, work = *np.quantile(seconds, [0.5, 0.95]), np.quantile(spent, 0.95)
-    told = f"median {1e3 * low:7.1f} ms   p95 {1e3 * high:7.1f} ms   of processor {1e3 * work:7.1f} ms"
-    print(f"{what:<46} {told}   {size / 1e3:8.1f} kB", flush=True)
+    times_text = f"median {1e3 * low:7.1f} ms   p95 {1e3 * high:7.1f} ms   CPU {1e3 * work:7.1f} ms"
+    print(f"{what:<46} {times_text}   {size / 1e3:8.1f} kB", flush=True)
 
 
 def main() -> None:
@@ -120,16 +120,16 @@ def main() -> None:
             thread.join()
 
 
-def command(*words: str) -> int:
-    """Run a command of fedsim in this process; return how much it said."""
-    said = io.StringIO()
-    with contextlib.redirect_stdout(said):
-        assert fedsim_command(list(words)) == 0
-    return len(said.getvalue())
+def command(*arguments: str) -> int:
+    """Run a fedsim command in this process, and return the length of its output."""
+    output = io.StringIO()
+    with contextlib.redirect_stdout(output):
+        assert fedsim_command(list(arguments)) == 0
+    return len(output.getvalue())
 
 
 def ask_all(client: httpx.Client, file: Path, runs: int, rounds: int, times: int) -> None:
-    """Time what the pages ask for."""
+    """Time the requests that the dashboard's pages make, and the command `fedsim runs`."""
 
     def get(path: str) -> int:
         answer = client.get(path)
@@ -140,7 +140,7 @@ def ask_all(client: httpx.Client, file: Path, runs: int, rounds: int, times: int
         return name(k * 37 % runs)
 
     def page(k: int) -> int:
-        """A run's page: who it is, its curves (the first event of its stream), who took part."""
+        """Request what a run's page needs: its metadata, its curves and its participation."""
         run = f"/api/runs/{a_run(k)}"
         size = get(run) + get(f"{run}/participation?rows=100&columns=200")
         with client.stream("GET", f"{run}/stream") as answer:

@@ -31,17 +31,17 @@ def round_s(workload: Workload, rounds: int, data: Path, **engine: Any) -> float
 
 
 def turn(pool: ProcessPoolExecutor, whole: Workload, rounds: int, data: Path) -> dict[str, float]:
-    """Return the seconds of a round by each way; of runs side by side, those of the slower one."""
+    """Return the seconds per round of a serial run, of the slower of two parallel half runs, and of two workers."""
 
-    def beside(*workloads: Workload, **engine: Any) -> float:
+    def run_in_parallel(*workloads: Workload, **engine: Any) -> float:
         runs = [pool.submit(round_s, one, rounds, data, **engine) for one in workloads]
         return max(run.result() for run in runs)
 
     half = replace(whole, cohort=whole.cohort // 2)
     return {
-        "serial, 1 node": beside(whole, kind="serial", nodes=1),
-        "two halves, no message": beside(half, half, kind="serial", nodes=1),
-        "processes x 2, 2 nodes": beside(whole, kind="processes", nodes=2, hosts=2),
+        "serial, 1 node": run_in_parallel(whole, kind="serial", nodes=1),
+        "two halves, no message": run_in_parallel(half, half, kind="serial", nodes=1),
+        "processes x 2, 2 nodes": run_in_parallel(whole, kind="processes", nodes=2, hosts=2),
     }
 
 
@@ -55,7 +55,7 @@ def main() -> None:
     workload = WORKLOADS[given.workload]
     with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(2, get_context("spawn")) as pool:
         data = workload.write(Path(folder) / "data.npz")
-        turn(pool, workload, 2, data)  # both processes have loaded torch after it, and begin together
+        turn(pool, workload, 2, data)  # Warm up, so that both processes have loaded PyTorch.
         turns = [turn(pool, workload, given.rounds, data) for _ in range(given.turns)]
     rows = []
     for way in turns[0]:

@@ -21,7 +21,7 @@ from fedsim.engine.run.run import execute
 
 
 def scenario(rounds: int, engine: str) -> dict[str, object]:
-    """Return a run of stateful clients with checkpoints and evaluations, as small as they come."""
+    """Return a very small FedStale scenario with checkpoints and evaluations."""
     return {
         "name": "soak",
         "seed": 1,
@@ -38,13 +38,13 @@ def scenario(rounds: int, engine: str) -> dict[str, object]:
 
 
 def resident_kb() -> int:
-    """Return what this process holds in memory of its own, in kB."""
+    """Return the resident anonymous memory of this process, in kB."""
     lines = Path("/proc/self/status").read_text().splitlines()
     return int(next(line.split()[1] for line in lines if line.startswith("RssAnon")))
 
 
 def slope(values: np.ndarray) -> float:
-    """Return the median slope over all pairs."""
+    """Return the Theil-Sen slope of a series: the median slope over all pairs of points."""
     first, second = np.triu_indices(len(values), 1)
     return float(np.median((values[second] - values[first]) / (second - first)))
 
@@ -73,7 +73,7 @@ def main() -> int:
     times = np.diff(clock)
     quarter = len(times) // 4
     slower = np.median(times[-quarter:]) / np.median(times[quarter : 2 * quarter]) - 1
-    print(f"{run.status}: {growth * 1024:.0f} bytes a round, the last quarter slower by {slower:.1%}")
+    print(f"{run.status}: {growth * 1024:.0f} bytes per round, the last quarter slower by {slower:.1%}")
     return int(growth > 1.0 or slower > 0.2)
 
 

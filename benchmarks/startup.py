@@ -18,7 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
-PROMISE_S = 1.5
+TARGET_S = 1.5
 QUICKSTART = str(Path(__file__).parent.parent / "scenarios" / "quickstart.yaml")
 COMMANDS = (["--help"], ["run", "--help"], ["list"], ["schema"], ["validate", QUICKSTART])
 ENGINES = ("serial", "processes", "ray")
@@ -32,19 +32,19 @@ def seconds(arguments: list[str]) -> float:
 
 
 def commands(repeat: int) -> bool:
-    """Print the median and the worst of each command; return whether all medians keep the promise."""
+    """Print the median and the worst time of each command. Return whether all medians are below the target."""
     worst = 0.0
     for arguments in COMMANDS:
         taken = [seconds(arguments) for _ in range(repeat)]
         worst = max(worst, statistics.median(taken))
         shown = " ".join(Path(word).name for word in arguments)
         print(f"fedsim {shown:<24} median {statistics.median(taken):.2f} s   worst {max(taken):.2f} s")
-    print(f"{'kept' if worst < PROMISE_S else 'BROKEN'}: under {PROMISE_S} s")
-    return worst < PROMISE_S
+    print(f"{'met' if worst < TARGET_S else 'MISSED'}: the target is {TARGET_S} s")
+    return worst < TARGET_S
 
 
 def first_round(engine: str, began: float) -> None:
-    """Run the quickstart's first round here; print the seconds from `began` until it starts, and Ray's own of them."""
+    """Run the quickstart's first round. Print the seconds from `began` until it starts, and Ray's part of them."""
     from contextlib import nullcontext
 
     from fedsim.backends.processes.prestart import prestart_fork_server
@@ -62,7 +62,7 @@ def first_round(engine: str, began: float) -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
         prestart_fork_server(scenario) as fork_server,
-    ):  # as `fedsim run` does it
+    ):  # `fedsim run` starts the fork server early, too.
         from fedsim.engine.run.run import execute
 
         asked = time.time()
@@ -79,7 +79,7 @@ def first_round(engine: str, began: float) -> None:
 
 
 def runs(turns: int) -> str:
-    """Return a table of the seconds until each engine's first round, and of Ray's those that are its own."""
+    """Return a table of the seconds until each engine's first round, and the time that Ray itself takes to start."""
     from benchmarks.report import circumstances, table
 
     taken: dict[str, list[float]] = {engine: [] for engine in ENGINES}
@@ -89,8 +89,8 @@ def runs(turns: int) -> str:
     for turn in range(1, turns + 1):
         for engine in ENGINES:
             command = [sys.executable, "-m", "benchmarks.startup", "--first-round", engine, str(time.time())]
-            told = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-            whole, alone, rest = next(line.split()[1:] for line in told.splitlines() if line.startswith("reached"))
+            output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+            whole, alone, rest = next(line.split()[1:] for line in output.splitlines() if line.startswith("reached"))
             taken[engine].append(float(whole))
             after[engine].append(float(rest))
             if engine == "ray":
@@ -99,17 +99,17 @@ def runs(turns: int) -> str:
         shown = ", ".join(f"{engine} {found[-1]:.1f} s" for engine, found in taken.items())
         print(f"turn {turn}, load {os.getloadavg()[0]:.1f}: {shown} (Ray itself {own[-1]:.1f} s)", flush=True)
     rows = [
-        ["processes, from the start of Python", *_beside(taken["processes"], taken["ray"])],
-        ["serial, from the start of Python", *_beside(taken["serial"], taken["ray"])],
-        ["a process that only loads what a host needs", *_beside(least, taken["ray"])],
-        ["processes, once the driver has loaded its libraries", *_beside(after["processes"], after["ray"])],
+        ["processes, from the start of Python", *_format_against_ray(taken["processes"], taken["ray"])],
+        ["serial, from the start of Python", *_format_against_ray(taken["serial"], taken["ray"])],
+        ["a process that only loads what a host needs", *_format_against_ray(least, taken["ray"])],
+        ["processes, once the driver has loaded its libraries", *_format_against_ray(after["processes"], after["ray"])],
     ]
     text = table(["time to round 1 of the quickstart", "s", "Ray, s", "ratio"], rows)
     return f"{text}\n\nRay itself takes {statistics.median(own):.1f} s. Medians of {turns} turns. {circumstances()}."
 
 
 def loading() -> float:
-    """Return the seconds until a fresh process has loaded what a host needs, torch above all."""
+    """Return the seconds that a new process needs to import a worker's modules, mainly PyTorch."""
     from fedsim.backends.processes.fork_server import LOADED
 
     script = f"import gc, os; gc.disable(); import {LOADED}; os._exit(0)"
@@ -118,30 +118,30 @@ def loading() -> float:
     return time.perf_counter() - began
 
 
-def _beside(ours: list[float], rays: list[float]) -> list[str]:
+def _format_against_ray(ours: list[float], rays: list[float]) -> list[str]:
     ratios = [one / other for one, other in zip(ours, rays, strict=True)]
     return [f"{statistics.median(column):.2f}" for column in (ours, rays, ratios)]
 
 
 def main() -> int:
-    """Measure both; return 1 when a command breaks the promise."""
+    """Measure the startup of commands and of runs. Return the exit code 1 if a command misses the target."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--repeat", type=int, default=7, help="how often each command is run")
     parser.add_argument("--turns", type=int, default=3, help="how often each engine is started")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     parser.add_argument("--first-round", nargs=2, metavar=("ENGINE", "BEGAN"), help=argparse.SUPPRESS)
-    asked = parser.parse_args()
-    if asked.first_round:
-        first_round(asked.first_round[0], float(asked.first_round[1]))
+    options = parser.parse_args()
+    if options.first_round:
+        first_round(options.first_round[0], float(options.first_round[1]))
         return 0
-    kept = commands(asked.repeat)
-    text = runs(asked.turns)
+    is_fast_enough = commands(options.repeat)
+    text = runs(options.turns)
     print(text)
-    if asked.save:
+    if options.save:
         from benchmarks.report import save
 
         save("Startup", text)
-    return int(not kept)
+    return int(not is_fast_enough)
 
 
 if __name__ == "__main__":

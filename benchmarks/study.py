@@ -45,7 +45,7 @@ def time_command(*arguments: str) -> float:
 
 
 def study(seeds: int, rounds: int, turns: int) -> str:
-    """Measure all systems in alternating turns and return the table of results."""
+    """Measure all systems in alternation, and return the table of results."""
     total, before = 5 * seeds * rounds, circumstances()
     others = ["plain PyTorch loop", *(["pfl-research"] if "PFL" in os.environ else [])]
     rates: dict[str, list[float]] = {way: [] for way in [*WAYS, *others]}
@@ -73,7 +73,7 @@ def study(seeds: int, rounds: int, turns: int) -> str:
 
 
 def nodes(turns: int) -> str:
-    """Measure W1 in one process with four nodes against one: rounds per second of processor time."""
+    """Compare the rounds per CPU second of workload W1 with four nodes and with one node, in one process."""
     workload, ratios = WORKLOADS["W1"], []
     with tempfile.TemporaryDirectory() as folder:
         path = workload.write(Path(folder) / "w1.npz")
@@ -95,19 +95,19 @@ def nodes(turns: int) -> str:
 
 
 def main() -> None:
-    """Measure what was asked for."""
+    """Run the measurements selected on the command line, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--nodes", action="store_true", help="also compare four nodes with one node on W1")
     parser.add_argument("--save", action="store_true", help="write the results to benchmarks/results.md")
-    asked = parser.parse_args()
-    found = [study(asked.seeds, asked.rounds, asked.turns)]
-    found += [nodes(asked.turns)] if asked.nodes else []
-    text = "\n\n".join(found)
+    options = parser.parse_args()
+    sections = [study(options.seeds, options.rounds, options.turns)]
+    sections += [nodes(options.turns)] if options.nodes else []
+    text = "\n\n".join(sections)
     print(text)
-    if asked.save:
+    if options.save:
         save("Studies", text)
 
 

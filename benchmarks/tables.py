@@ -2,8 +2,8 @@
 
     python -m benchmarks.tables [--rows 20000] [--turns 5]
 
-The table has eight columns of numbers with gaps, two text columns and a label. A turn loads a small and a ten times
-larger file, including imputation and one-hot encoding. The result is the median ratio of their CPU times.
+The table has eight columns of numbers with gaps, two text columns and a label. Each repetition loads a small and a
+ten times larger file, including imputation and one-hot encoding. The result is the median ratio of their CPU times.
 """
 
 from __future__ import annotations

@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fedsim.strategies.flower.sums import reduce
 
 from benchmarks.workloads import WORKLOADS
 from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
 from fedsim.clients.training import Trainer
-from fedsim.core import Layout, LinearSum, Reply, World
+from fedsim.core import Layout, LinearSum, World
+from fedsim.core.sums import reduce
 from fedsim.metrics import RoundDone, RunStarted
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.markov import Markov
@@ -25,13 +25,13 @@ from fedsim.store.database import Store
 Benchmark = Any
 
 
-@pytest.mark.parametrize("neighbours", [2, 8])
-def test_merge(benchmark: Benchmark, neighbours: int) -> None:
+@pytest.mark.parametrize("neighbors", [2, 8])
+def test_merge(benchmark: Benchmark, neighbors: int) -> None:
     layout = Layout(("a.weight", "a.bias", "b.weight", "b.bias"), ((200, 784), (200,), (10, 200), (10,)))
     tensors = TensorSlices.from_layout(layout, "weights")
-    models = np.random.default_rng(0).standard_normal((neighbours + 1, layout.size)).astype(np.float32)
+    models = np.random.default_rng(0).standard_normal((neighbors + 1, layout.size)).astype(np.float32)
     known = compute_moments(models, tensors)
-    weights = np.full(neighbours + 1, 1 / (neighbours + 1))
+    weights = np.full(neighbors + 1, 1 / (neighbors + 1))
     row = MergeInputs(list(models), known.means, known.variances, weights, weights)
     out = np.empty((1, layout.size), np.float32)
     merged = benchmark(lambda: merge([row], out, tensors, correct=True))
@@ -41,8 +41,8 @@ def test_merge(benchmark: Benchmark, neighbours: int) -> None:
 @pytest.mark.parametrize("size", [610, 1_663_370])
 def test_reduce(benchmark: Benchmark, size: int) -> None:
     stream = np.random.default_rng(0)
-    replies = [Reply(node, 1, np.arange(5), {"update": stream.standard_normal(size)}) for node in range(4)]
-    total = benchmark(lambda: reduce(replies, {"update": LinearSum(np.ones(1))}, size))
+    parts = [{"update": stream.standard_normal(size)} for _ in range(4)]
+    total = benchmark(lambda: reduce(parts, {"update": LinearSum(np.ones(1))}, size))
     assert total["update"].shape == (size,)
 
 

@@ -20,26 +20,26 @@ mpl.use("svg")
 mpl.rcParams["svg.hashsalt"] = "fedsim"
 from matplotlib import pyplot as plt  # noqa: E402
 
-SHORT = 0.02
-"""How much less than the first line's last accuracy is looked for."""
+ACCURACY_MARGIN = 0.02
+"""The target accuracy lies this far below the final accuracy without compression."""
 
 
 def curves(folder: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
-    """Return, by line, megabytes sent up so far and test accuracy at each evaluation, means over seeds."""
+    """Return, by variant, the total megabytes uploaded and the test accuracy per evaluation, as means over seeds."""
     found = defaultdict(list)
     for run in sorted(path for path in folder.iterdir() if (path / "summary.json").exists()):
-        told = fedsim.load(run)
-        up = told.query("metric == 'bytes_up'").set_index("round")["value"].sort_index().cumsum()
-        accuracy = told.query("metric == 'test_accuracy' and round > 0").set_index("round")["value"].sort_index()
+        metrics = fedsim.load(run)
+        up = metrics.query("metric == 'bytes_up'").set_index("round")["value"].sort_index().cumsum()
+        accuracy = metrics.query("metric == 'test_accuracy' and round > 0").set_index("round")["value"].sort_index()
         found[run.name.rpartition("-seed")[0]].append((up.loc[accuracy.index].to_numpy() / 1e6, accuracy.to_numpy()))
     return {name: (np.mean([x for x, _ in each], 0), np.mean([y for _, y in each], 0)) for name, each in found.items()}
 
 
 def main(folder: str, figure: str | None = None) -> None:
-    """Print the table, and draw the curves where a figure is named."""
+    """Print the table, and save a plot of the curves if `figure` names a file."""
     drawn = curves(Path(folder))
-    goal = drawn["whole"][1][-1] - SHORT
-    print(f"{'line':12} last accuracy   MB up   MB up until {goal:.4f}")
+    goal = drawn["whole"][1][-1] - ACCURACY_MARGIN
+    print(f"{'variant':12} last accuracy   MB up   MB up until {goal:.4f}")
     for name, (sent, accuracy) in sorted(drawn.items()):
         there = np.flatnonzero(accuracy >= goal)
         until = f"{sent[there[0]]:.3f}" if len(there) else "never"

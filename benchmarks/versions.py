@@ -37,7 +37,7 @@ print((took[2] - took[1]) / (many - few))
 
 
 def seconds(root: Path, mapping: dict[str, object], few: int, many: int) -> float:
-    """Return the processor seconds of a round by the fedsim that is installed in a checkout."""
+    """Return the CPU seconds per round of the fedsim version that is installed in the checkout `root`."""
     python = root / ".venv" / "bin" / "python"
     command = [str(python if python.exists() else sys.executable), "-c", _CODE, json.dumps([mapping, few, many])]
     done = subprocess.run(command, cwd=root, check=True, capture_output=True, text=True)
@@ -45,7 +45,7 @@ def seconds(root: Path, mapping: dict[str, object], few: int, many: int) -> floa
 
 
 def main() -> None:
-    """Print milliseconds a round and the medians of the ratios."""
+    """Print the milliseconds per round of both versions, and the median ratio."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--first", type=Path, required=True, help="a checkout of the other version")
     parser.add_argument("--workloads", nargs="+", default=["W1", "W3"], choices=[*WORKLOADS])

@@ -21,13 +21,13 @@ from fedsim.metrics.summary import read_summary
 MARK = "FEDSIM_TEST_MARK"
 
 CODES = {"driver": -signal.SIGKILL, "host": 0, "raylet": 5, "control service": 5}
-"""The exit code of a run one of whose parts is killed: a host is replaced, the rest needs `fedsim resume`."""
+"""The expected exit code after each kind of process is killed. A host is replaced; the others need `fedsim resume`."""
 NAMES = {"host": "ray::_HostActor", "raylet": "/raylet", "control service": "/gcs_server"}
-"""What stands in the first word of a part's command line."""
+"""The text that identifies each kind of Ray process in the first word of its command line."""
 
 
 def until(happened: Callable[[], object], seconds: float = 300.0) -> bool:
-    """Wait for something; return whether it happened."""
+    """Wait until a condition is true or `seconds` have passed, and return whether it became true."""
     pause, deadline = Event(), monotonic() + seconds
     while not happened():
         if monotonic() > deadline:
@@ -37,7 +37,7 @@ def until(happened: Callable[[], object], seconds: float = 300.0) -> bool:
 
 
 def environment(process: int) -> list[bytes]:
-    """Return a process' variables; none of one that has ended."""
+    """Return the environment variables of a process, or an empty list if it has ended."""
     try:
         return Path(f"/proc/{process}/environ").read_bytes().split(b"\0")
     except OSError:
@@ -45,7 +45,7 @@ def environment(process: int) -> list[bytes]:
 
 
 def command_line(process: int) -> str:
-    """Return a process' command line; nothing of one that has ended."""
+    """Return the command line of a process, or an empty string if it has ended."""
     try:
         return Path(f"/proc/{process}/cmdline").read_text().replace("\0", " ")
     except OSError:
@@ -53,7 +53,7 @@ def command_line(process: int) -> str:
 
 
 class Command:
-    """A `fedsim run` or `fedsim resume` on Ray, whose descendants carry a mark."""
+    """A `fedsim run` or `fedsim resume` subprocess. An environment variable identifies its descendants."""
 
     def __init__(self, out: Path, scenario: dict[str, object] | None = None) -> None:
         self.out, self.mark = out, uuid4().hex
@@ -71,23 +71,23 @@ class Command:
         )
 
     def rounds(self) -> int:
-        """Rounds that are in rounds.csv so far."""
+        """Return the number of rounds that the run has written to rounds.csv so far."""
         rows = self.out / "rounds.csv"
         return max(0, rows.read_text().count("\n") - 1) if rows.exists() else 0
 
     def descendants(self) -> dict[int, str]:
-        """Processes that carry the mark, with their command lines."""
+        """Return the command line of each process that this command has started, by process id."""
         everyone = [int(place.name) for place in Path("/proc").glob("[0-9]*")]
         mark = f"{MARK}={self.mark}".encode()
         return {process: command_line(process) for process in everyone if mark in environment(process)}
 
     def session(self) -> str:
-        """Return the folder of its Ray session; nothing before it has one."""
+        """Return the folder of the command's Ray session, or an empty string if it has none yet."""
         parts = (part for process in self.descendants() for part in environment(process))
         return next((part.decode().partition("=")[2] for part in parts if part.startswith(f"{SESSION}=".encode())), "")
 
     def kill(self, victim: str) -> None:
-        """Kill the driver, or one other part of its session."""
+        """Kill the run's main process, or the worker, raylet or control service of its Ray session."""
         if victim == "driver":
             self.process.kill()
             return
@@ -102,32 +102,32 @@ class Command:
         os.kill(found[0], signal.SIGKILL)
 
     def ended(self) -> tuple[int, str]:
-        """Wait for the end; return the exit code and what was said on stderr."""
+        """Wait for the command to exit, and return its exit code and its stderr."""
         _, errors = self.process.communicate()
         return self.process.returncode, errors
 
 
 def as_documented(command: Command, victim: str) -> str:
-    """Wait for the end of a run whose part was killed; return what is not as documented, or nothing."""
+    """Wait for a run in which a process was killed. Describe any undocumented behavior, or return an empty string."""
     code, errors = command.ended()
     if code != CODES[victim]:
         return f"exit code {code} instead of {CODES[victim]}: {errors}"
     if code != 5:
         return ""
     if not errors.startswith("the Ray cluster is lost: ") or "fedsim resume" not in errors or errors.count("\n") != 1:
-        return f"not one line that says how to go on: {errors}"
+        return f"expected one line that says how to resume, got: {errors}"
     summary = read_summary(command.out)
-    told = summary["status"], summary["reason"]
-    return "" if told == ("failed", errors.strip()) else f"the summary says {told}"
+    recorded = summary["status"], summary["reason"]
+    return "" if recorded == ("failed", errors.strip()) else f"the summary says {recorded}"
 
 
 def killed_at_random(out: Path, scenario: dict[str, object], victim: str, dice: random.Random, rounds: int) -> str:
-    """Kill a part after a random round, resume what has ended; return what is not as documented, or nothing."""
+    """Kill one process of a run after a random round, and resume if needed. Describe any undocumented behavior."""
     moment, pause = dice.randrange(1, rounds - 5), dice.uniform(0.0, 0.1)
     command = Command(out, scenario)
     if not until(lambda: command.rounds() >= moment or command.process.poll() is not None):
         command.process.kill()
-        return f"no {moment} rounds came"
+        return f"the run did not reach round {moment}"
     Event().wait(pause)
     command.kill(victim)
     print(f"{victim} killed after {moment} rounds", flush=True)

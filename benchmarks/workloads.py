@@ -27,7 +27,7 @@ CLASSES = 10
 
 @dataclass(frozen=True)
 class Workload:
-    """A population and what a cohort of it does in a round."""
+    """A benchmark setting: the model, the numbers of clients and examples, the cohort size and the local training."""
 
     model: Model
     shape: tuple[int, ...]

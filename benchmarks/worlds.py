@@ -26,39 +26,39 @@ CORRECTIONS: dict[str, dict[str, Any] | None] = {
     "scaffold": {"name": "scaffold"},
     "feddyn": {"name": "feddyn", "alpha": 0.1},
 }
-LINES = {
+METHODS = {
     f"{rule} {word}": {"name": rule} | ({} if correction is None else {"correction": correction})
     for rule in RULES
     for word, correction in CORRECTIONS.items()
 }
-FIRST = next(iter(LINES))
-COMES = {"law": "label_dirichlet", "alpha": 0.1, "mean": 0.1, "min": 0.02}
-WORLDS: dict[str, dict[str, Any]] = {
-    "Bernoulli": {"kind": "bernoulli", "probabilities": COMES},
-    "Markov": {"kind": "markov", "probabilities": COMES},
-    "cyclic": {"kind": "cyclic", "probabilities": COMES, "period": 50},
+FIRST = next(iter(METHODS))
+PROBABILITIES = {"law": "label_dirichlet", "alpha": 0.1, "mean": 0.1, "min": 0.02}
+PATTERNS: dict[str, dict[str, Any]] = {
+    "Bernoulli": {"kind": "bernoulli", "probabilities": PROBABILITIES},
+    "Markov": {"kind": "markov", "probabilities": PROBABILITIES},
+    "cyclic": {"kind": "cyclic", "probabilities": PROBABILITIES, "period": 50},
 }
 
 
-def played(data: str, world: str, chosen: argparse.Namespace) -> Comparison:
-    """Run all lines in a world."""
+def run_comparison(data: str, pattern: str, options: argparse.Namespace) -> Comparison:
+    """Run all combinations of strategy and correction on one dataset, under one participation pattern."""
     return fedsim.compare(
         f"scenarios/cards/fedau-{data}.yaml",
-        [{"name": name, "strategy": strategy} for name, strategy in LINES.items()],
-        chosen.seeds,
+        [{"name": name, "strategy": strategy} for name, strategy in METHODS.items()],
+        options.seeds,
         last=3,
-        out=chosen.out / f"{data}-{world.lower()}",
-        parallel=chosen.parallel,
-        participation=WORLDS[world],
-        rounds=chosen.rounds,
+        out=options.out / f"{data}-{pattern.lower()}",
+        parallel=options.parallel,
+        participation=PATTERNS[pattern],
+        rounds=options.rounds,
         probe=None,
-        engine={"kind": "serial", "nodes": 1},  # less to send, and more clients of a run in one lane
+        engine={"kind": "serial", "nodes": 1},  # One node sends less and batches more clients together.
     )
 
 
-def table(data: str, world: str, found: Comparison) -> str:
-    """Return accuracies and their paired differences to plain FedAvg; bold what cannot be told from the best."""
-    ends = {line: 100 * np.array(found.values(MEASURES[0], line)) for line in LINES}
+def table(data: str, pattern: str, comparison: Comparison) -> str:
+    """Return a table of accuracies and their differences to FedAvg. Bold ones are not significantly below the best."""
+    ends = {line: 100 * np.array(comparison.values(MEASURES[0], line)) for line in METHODS}
     whole = {line: values for line, values in ends.items() if np.isfinite(values).all()}
     best = max(whole, key=lambda line: float(whole[line].mean()))
 
@@ -71,22 +71,22 @@ def table(data: str, world: str, found: Comparison) -> str:
             mean = f"**{mean}**"
         return mean if line == FIRST else f"{mean} ({gain.mean:+.1f} ± {gain.half_width:.1f})"
 
-    lines = [f"| {data}, {world} | {' | '.join(CORRECTIONS)} |", f"|---|{'--:|' * len(CORRECTIONS)}"]
+    lines = [f"| {data}, {pattern} | {' | '.join(CORRECTIONS)} |", f"|---|{'--:|' * len(CORRECTIONS)}"]
     lines += [f"| {rule} | {' | '.join(cell(f'{rule} {word}') for word in CORRECTIONS)} |" for rule in RULES]
     return "\n".join(lines)
 
 
 def main() -> None:
-    """Run what is not there yet, and print a table for each world."""
+    """Run the experiments that have not finished yet, and print a table for each participation pattern."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--out", type=Path, default=Path("runs/worlds"))
     parser.add_argument("--parallel", type=int)
-    chosen = parser.parse_args()
+    options = parser.parse_args()
     for data in ("digits", "synthetic"):
-        for world in WORLDS:
-            sys.stdout.write(f"{table(data, world, played(data, world, chosen))}\n\n")
+        for pattern in PATTERNS:
+            sys.stdout.write(f"{table(data, pattern, run_comparison(data, pattern, options))}\n\n")
             sys.stdout.flush()
 
 
