@@ -1,4 +1,4 @@
-"""Read a run's participation from the store: a downsampled clients x rounds matrix, and per-client counts."""
+"""Read from the results database which clients took part in each round of a run, and summarize that for plots."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fedsim.store.database import Store
 VECTOR = "participants"
 MOST_BYTES = 32_000_000
 MOST_ROUNDS = 10_000
-"""Limits for one query. Beyond them only every k-th round is read, and the result reports k as `every`."""
+"""Limits for one query. A longer run is subsampled: only every k-th round is read."""
 
 
 @dataclass(frozen=True)
@@ -40,112 +40,115 @@ class AttendanceRecord:
 
 
 def read_participants(store: Store, run: str, num_clients: int, first: int, last: int) -> AttendanceRecord:
-    """Read from the store which clients took part in the rounds `first` to `last` of a run."""
-    about = schema.blobs.c
-    within = (about.run == run) & (about.name == VECTOR) & (about.round >= first) & (about.round <= last)
-    sizes = select(func.count(), func.coalesce(func.sum(func.length(about.data)), 0), func.min(about.round))
-    query = select(about.round, about.dtype, about.data).where(within)
+    """Read from the results database which clients took part in the rounds `first` to `last` of a run."""
+    blobs = schema.blobs.c
+    within = (blobs.run == run) & (blobs.name == VECTOR) & (blobs.round >= first) & (blobs.round <= last)
+    sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0), func.min(blobs.round))
+    query = select(blobs.round, blobs.dtype, blobs.data).where(within)
     with store.reading() as connection:
         count, size, begin = connection.execute(sizes.where(within)).one()
         stride = max(1, -(-int(size) // MOST_BYTES), -(-int(count) // MOST_ROUNDS))
         if stride > 1:
-            query = query.where((about.round - begin) % stride == 0)
-        rows = connection.execute(query.order_by(about.round)).cursor.fetchall()
-    found = [np.frombuffer(data, dtype).astype(np.int64) for _, dtype, data in rows]
+            query = query.where((blobs.round - begin) % stride == 0)
+        rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
+    cohorts = [np.frombuffer(data, dtype).astype(np.int64) for _, dtype, data in rows]
     rounds = np.array([row[0] for row in rows], np.int64)
-    places = np.repeat(np.arange(len(rows)), [len(ids) for ids in found])
-    clients = np.concatenate([np.zeros(0, np.int64), *found])
-    there = (clients >= 0) & (clients < num_clients)
-    return AttendanceRecord(rounds, stride, places[there], clients[there])
+    round_indices = np.repeat(np.arange(len(rows)), [len(ids) for ids in cohorts])
+    clients = np.concatenate([np.zeros(0, np.int64), *cohorts])
+    is_valid = (clients >= 0) & (clients < num_clients)
+    return AttendanceRecord(rounds, stride, round_indices[is_valid], clients[is_valid])
 
 
 def compute_block_rates(
     store: Store, run: str, num_clients: int, *, first: int, last: int, rows: int, columns: int
 ) -> dict[str, Any]:
-    """Return the participation rate in blocks of clients (rows) by rounds (columns).
+    """Return a run's participation rates on a coarse grid of client ranges by round ranges, for a heat map.
 
-    `clients` and `rounds` in the result are the block edges, so they have one more entry than there are blocks.
+    In the result, `share` holds the rates. `clients` and `rounds` hold the edges of the ranges, so they have one more
+    entry than there are rows and columns. `every` is k if only every k-th round was read.
     """
-    found = read_participants(store, run, num_clients, first, last)
-    count = len(found.rounds)
+    record = read_participants(store, run, num_clients, first, last)
+    count = len(record.rounds)
     if count == 0 or num_clients == 0:
         return {"rounds": [], "clients": [], "share": [], "every": 1}
-    high, wide = min(rows, num_clients), min(columns, count)
-    client_edges = np.array([num_clients * k // high for k in range(high + 1)], np.int64)
-    round_edges = np.array([count * k // wide for k in range(wide + 1)], np.int64)
-    row = np.searchsorted(client_edges, found.clients, side="right") - 1
-    column = np.searchsorted(round_edges, found.places, side="right") - 1
-    hits = np.bincount(row * wide + column, minlength=high * wide).reshape(high, wide)
+    num_rows, num_columns = min(rows, num_clients), min(columns, count)
+    client_edges = np.array([num_clients * k // num_rows for k in range(num_rows + 1)], np.int64)
+    round_edges = np.array([count * k // num_columns for k in range(num_columns + 1)], np.int64)
+    row = np.searchsorted(client_edges, record.clients, side="right") - 1
+    column = np.searchsorted(round_edges, record.places, side="right") - 1
+    hits = np.bincount(row * num_columns + column, minlength=num_rows * num_columns).reshape(num_rows, num_columns)
     cells = np.diff(client_edges)[:, None].astype(np.float64) * np.diff(round_edges)[None, :]
-    ends = np.append(found.rounds, found.rounds[-1] + found.stride)
+    ends = np.append(record.rounds, record.rounds[-1] + record.stride)
     return {
         "rounds": ends[round_edges].tolist(),
         "clients": client_edges.tolist(),
         "share": np.round(hits / cells, 4).tolist(),
-        "every": found.stride,
+        "every": record.stride,
     }
 
 
 def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
     """Return the participation count, last round and failure count of `limit` clients, starting at id `offset`."""
-    found = read_participants(store, run, num_clients, 1, 2**53)
-    chosen = range(offset, min(num_clients, offset + limit))
-    mine = (found.clients >= offset) & (found.clients < offset + len(chosen))
-    which, when = found.clients[mine] - offset, found.rounds[found.places[mine]]
-    taken = np.bincount(which, minlength=len(chosen))
-    latest = np.zeros(len(chosen), np.int64)
+    record = read_participants(store, run, num_clients, 1, 2**53)
+    page = range(offset, min(num_clients, offset + limit))
+    in_page = (record.clients >= offset) & (record.clients < offset + len(page))
+    which, when = record.clients[in_page] - offset, record.rounds[record.places[in_page]]
+    counts = np.bincount(which, minlength=len(page))
+    latest = np.zeros(len(page), np.int64)
     np.maximum.at(latest, which, when)
-    about = schema.notices.c
-    failures = select(about.client, func.count()).where(about.run == run, about.client >= 0).group_by(about.client)
+    notices = schema.notices.c
+    failures = (
+        select(notices.client, func.count()).where(notices.run == run, notices.client >= 0).group_by(notices.client)
+    )
     with store.reading() as connection:
         failed = {int(row[0]): int(row[1]) for row in connection.execute(failures)}
-    rounds = len(found.rounds)
+    rounds = len(record.rounds)
     rows = [
         {
             "client": client,
-            "rounds": int(taken[k]),
-            "rate": round(int(taken[k]) / rounds, 6) if rounds else 0.0,
+            "rounds": int(counts[k]),
+            "rate": round(int(counts[k]) / rounds, 6) if rounds else 0.0,
             "last": int(latest[k]) or None,
             "failures": failed.get(client, 0),
         }
-        for k, client in enumerate(chosen)
+        for k, client in enumerate(page)
     ]
-    return {"total": num_clients, "rounds": rounds, "every": found.stride, "clients": rows}
+    return {"total": num_clients, "rounds": rounds, "every": record.stride, "clients": rows}
 
 
-def participants_differ(ours: RunResult, theirs: RunResult, *, all_replied: bool) -> bool:
+def participants_differ(first: RunResult, second: RunResult, *, all_replied: bool) -> bool:
     """Return whether two runs had different participants in the rounds that both completed.
 
     Pass `all_replied=True` if every invited client replied. Equal schedule hashes then prove equal participants.
     """
-    one, other = ours.summary, theirs.summary
-    last = min(one.get("rounds", 0), other.get("rounds", 0))
+    first_summary, second_summary = first.summary, second.summary
+    last = min(first_summary.get("rounds", 0), second_summary.get("rounds", 0))
     if not last:
         return False
-    if one["rounds"] == other["rounds"]:
-        if one["schedule_hash"] != other["schedule_hash"]:
+    if first_summary["rounds"] == second_summary["rounds"]:
+        if first_summary["schedule_hash"] != second_summary["schedule_hash"]:
             return True
         if all_replied:
             return False
-    sizes = [read_rounds_csv(run.folder)["cohort_size"][:last].tolist() for run in (ours, theirs)]
-    hashes = [_hash_participants(run, last) for run in (ours, theirs)]
+    sizes = [read_rounds_csv(run.folder)["cohort_size"][:last].tolist() for run in (first, second)]
+    hashes = [_hash_participants(run, last) for run in (first, second)]
     return sizes[0] != sizes[1] or ("" not in hashes and hashes[0] != hashes[1])
 
 
 def _hash_participants(run: RunResult, last: int) -> str:
     """Return a hash of the participants of rounds 1..last, or an empty string if the store is unavailable."""
-    about, found = schema.blobs.c, sha256()
-    query = select(about.round, about.data).where(
-        about.run == run.summary["run"], about.name == VECTOR, about.round <= last
+    blobs, digest = schema.blobs.c, sha256()
+    query = select(blobs.round, blobs.data).where(
+        blobs.run == run.summary["run"], blobs.name == VECTOR, blobs.round <= last
     )
-    place = find_complete_store(run.folder, run.summary)
-    if place is None:
+    address = find_complete_store(run.folder, run.summary)
+    if address is None:
         return ""
     try:
-        with open_for_reading(place) as store, store.reading() as connection:
-            rows = connection.execute(query.order_by(about.round)).cursor.fetchall()
+        with open_for_reading(address) as store, store.reading() as connection:
+            rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
     except ScenarioError:
         return ""
     for round, data in rows:
-        found.update(b"%d " % round + data)
-    return found.hexdigest() if rows else ""
+        digest.update(b"%d " % round + data)
+    return digest.hexdigest() if rows else ""

@@ -24,14 +24,14 @@ SOURCES = (find_source(TIME), find_source(UPDATES))
 POINTS = 101
 """The number of positions at which a curve is drawn."""
 UNLIKE_LENGTHS = 2
-"""Runs are not drawn over rounds if their numbers of rounds differ by more than this factor."""
+"""If the runs' numbers of rounds differ by more than this factor, the x axis shows simulated time instead of rounds."""
 Reader = Callable[[str, str], Mapping[int, Measured]]
 WORDS = {TIME: "simulated seconds", UPDATES: "client updates"}
 
 
 @dataclass(frozen=True)
 class BudgetCurves:
-    """One metric of several groups of runs, as a function of the budget spent: simulated time or client updates.
+    """One metric of several strategies as a function of the training budget: simulated time or client updates.
 
     Attributes
     ----------
@@ -50,30 +50,30 @@ class BudgetCurves:
 
     @property
     def common_budget(self) -> float:
-        """The largest budget that every run has spent."""
+        """The largest simulated time, or number of client updates, that all runs have reached."""
         return min(self._totals)
 
     def build_panel(self, target: float | None = None) -> Panel:
-        """Return the mean curves with their bands. A group's curve ends where its shortest run ends."""
+        """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
         curves = {label: self._average(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
         return Panel(f"{get_display_name(self.metric)} over {WORDS[self.axis]}", curves, self.metric, target, self.axis)
 
     def _average(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
-        places = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), POINTS)
-        found = compute_band([(np.arange(POINTS), np.interp(places, spent, values)) for spent, values in runs])
-        return replace(found, rounds=places[found.rounds.astype(np.int64)]).clip_to_range(
+        x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), POINTS)
+        band = compute_band([(np.arange(POINTS), np.interp(x_values, spent, values)) for spent, values in runs])
+        return replace(band, rounds=x_values[band.rounds.astype(np.int64)]).clip_to_range(
             *get_metric_bounds(self.metric)
         )
 
     def tabulate_values(self, baseline: str) -> TextTable:
-        """Return a table of each group's metric at `common_budget`, interpolated between evaluations."""
+        """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
         budget = self.common_budget
         name, direction = get_display_name(self.metric), describe_direction(self.metric)
         title = f"{name} after {budget:,.6g} {WORDS[self.axis]} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_costs(self, baseline: str, target: float) -> TextTable:
-        """Return a table of the budget that each group needed to reach `target`, over the seeds that reached it."""
+        """Return a table of the simulated time, or client updates, that each strategy needed to reach `target`."""
         higher = higher_is_better(self.metric)
 
         def find_cost(spent: Vector, values: Vector) -> float:
@@ -90,10 +90,12 @@ class BudgetCurves:
             for label, runs in self.runs.items()
         }
         others = {label: paired_difference(values[label], values[baseline]) for label in values if label != baseline}
-        adjusted = dict(zip(others, adjust_by_holm([found.p_value for found in others.values()]), strict=True))
+        adjusted = dict(
+            zip(others, adjust_by_holm([difference.p_value for difference in others.values()]), strict=True)
+        )
         rows = []
-        for label, ours in values.items():
-            mean, cells = t_interval(ours), ("baseline", "")
+        for label, by_seed in values.items():
+            mean, cells = t_interval(by_seed), ("baseline", "")
             if label != baseline:
                 cells = format_difference(others[label], ".4g"), format_number(adjusted[label], ".2g")
             rows.append((label, format_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
@@ -106,14 +108,14 @@ def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[Budge
     Parameters
     ----------
     metric : the metric on the y axis.
-    labels : the groups of runs.
+    labels : the names of the compared strategies or groups of runs.
     read : returns the (rounds, values) of a metric and a label, by seed.
 
     Returns
     -------
-    One entry per axis, or none unless every run has a virtual clock.
+    One entry per x axis. The list is empty unless every run simulates time.
     """
-    found = []
+    curves = []
     for axis in (TIME, UPDATES):
         runs: dict[str, dict[int, tuple[Vector, Vector]]] = {}
         for label in labels:
@@ -125,22 +127,22 @@ def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[Budge
                 for seed, (rounds, values) in measured.items()
             }
         if any(runs.values()):
-            found.append(BudgetCurves(metric, axis, runs))
-    return found
+            curves.append(BudgetCurves(metric, axis, runs))
+    return curves
 
 
 def arrange_panels(
     panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: Reader, labels: list[str]
 ) -> list[Panel | ForestPlot]:
-    """Add plots against simulated time and client updates (the budgets) to a figure's plots against rounds.
+    """Add plots against simulated time and against client updates to a figure's plots against rounds.
 
     If the groups ran for very different numbers of rounds, as with different buffer sizes, a common axis of rounds
-    shows little. The panels over budgets then come first, and the other curves are drawn over simulated time.
+    shows little. The added plots then come first, and the other curves are drawn over simulated time.
     """
     if not budgets:
         return panels
     main = budgets[0].metric
-    target = next((one.target for one in panels if isinstance(one, Panel) and one.metric == main), None)
+    target = next((panel.target for panel in panels if isinstance(panel, Panel) and panel.metric == main), None)
     added: list[Panel | ForestPlot] = [curves.build_panel(target) for curves in budgets]
     lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
     if max(lengths) <= UNLIKE_LENGTHS * min(lengths):

@@ -73,7 +73,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Measure:
-    """A metric reduced to one number per run: its mean over rounds if `per_round`, otherwise its final value."""
+    """A metric and how to reduce it to one number per run: its mean over all rounds, or its final value."""
 
     name: str
     metric: str
@@ -86,13 +86,13 @@ class Measure:
 
     @property
     def better(self) -> Better | None:
-        """Whether "higher" or "lower" values are better, or None if neither is."""
+        """Which values of the metric are better: "higher", "lower", or None if neither are."""
         return get_metric_or_placeholder(self.metric).better
 
 
 LAST = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 OVER_ROUNDS = ("update_variance", "probe_variance", "probe_bias2", "probe_variance_exact", "probe_bias2_exact")
-"""Metrics that are averaged over rounds, with any tag."""
+"""Metrics that are averaged over rounds. A suffix such as `.fedvarp` does not matter."""
 MEASURES = (
     *(Measure(metric, metric) for metric in LAST),
     Measure("update_variance", "update_variance", per_round=True),
@@ -104,7 +104,7 @@ MEASURES = (
 
 @dataclass(frozen=True)
 class Target:
-    """A target value of a metric. `chosen` is True if fedsim chose it automatically."""
+    """A metric value that runs should reach, such as 90% accuracy. `chosen` is True if fedsim chose it itself."""
 
     metric: str
     value: float
@@ -113,7 +113,7 @@ class Target:
 
 @dataclass(frozen=True)
 class ComparedRun:
-    """One run of a comparison."""
+    """One run in a comparison of strategies: the strategy's label, the seed and the run's result."""
 
     label: str
     seed: int
@@ -131,7 +131,7 @@ class MeasureSummary:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The result of `fedsim.compare`.
+    """The result of `fedsim.compare`: the runs of several strategies on the same seeds, and statistics on them.
 
     `table` has one row per strategy, `rounds` has every metric of every round, and `plot()` draws the curves.
 
@@ -142,11 +142,18 @@ class Comparison:
     baseline : the label of the strategy that the others are compared with.
     seeds : the seeds. Every strategy ran once with each.
     entries : the runs, seed by seed.
-    asked : the target that the user gave, if any.
+    requested_target : the metric value that the user asked the runs to reach, if any.
     last : final values are means over this many last evaluations.
-    marks : by label, what a strategy does not share with the others: data, initial parameters or participation.
-    also : additional metrics to compare.
+    difference_notes : by label, how a variant differs from the others in data, initial parameters or participants.
+    extra_metrics : metrics to compare in addition to the default ones.
     tuning : the result of hyperparameter tuning, or None if nothing was tuned.
+
+    Examples
+    --------
+    ::
+
+        comparison = fedsim.compare("scenario.yaml", ["fedavg", "fedstale"], seeds=5)
+        comparison.table[["test_accuracy", "test_accuracy_p"]]
     """
 
     name: str
@@ -162,22 +169,22 @@ class Comparison:
     tuning: Tuning | None = None
 
     def shown(self, label: str) -> str:
-        """Return a strategy's name for tables: its label, plus a note on what it does not share with the others."""
+        """Return a strategy's label for tables, with a note such as "[different data]" if its setting differs."""
         return f"{label} [{self.marks[label]}]" if label in self.marks else label
 
     @property
     def labels(self) -> list[str]:
-        """The labels of the strategies, in the order given."""
+        """The labels of the compared strategies, such as `fedstale:beta=0.3`, in the order given."""
         return list(self.strategies)
 
     @property
     def failed(self) -> list[ComparedRun]:
-        """The runs that did not finish."""
+        """The runs that failed or diverged."""
         return [entry for entry in self.entries if entry.outcome.exit_code]
 
     @property
     def anew(self) -> tuple[str, ...]:
-        """Descriptions of the input changes that caused existing runs to be trained again."""
+        """The reasons why earlier runs were trained again instead of reused, such as a changed input file."""
         return tuple(dict.fromkeys(entry.outcome.anew for entry in self.entries if entry.outcome.anew))
 
     @property
@@ -187,7 +194,7 @@ class Comparison:
 
     @cached_property
     def rounds(self) -> pd.DataFrame:
-        """A frame with every metric of every run. Columns: label, run, name, strategy, seed, round, metric, value."""
+        """A DataFrame of all metrics of all runs. Columns: label, run, name, strategy, seed, round, metric, value."""
         return self._read_frame(None)
 
     def _read_frame(self, metrics: Sequence[str] | None) -> pd.DataFrame:
@@ -197,68 +204,71 @@ class Comparison:
 
     @cached_property
     def _stored_series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """The stored (rounds, values) series that the comparison needs, by (metric, label) and then by seed."""
-        wanted = {*SENT, *SOURCES, *(one.metric for one in self._candidate_measures)} | (
+        """The (rounds, values) arrays of the compared metrics, by (metric, strategy label) and then by seed."""
+        wanted = {*SENT, *SOURCES, *(measure.metric for measure in self._candidate_measures)} | (
             {self.asked.metric} if self.asked else set()
         )
-        found: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
+        series: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
         frame = self._read_frame(sorted({*wanted, *map(find_stand_in, wanted)}))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
             metric, label, seed = map(str, key)
-            found.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
-        return found
+            series.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
+        return series
 
     @cached_property
     def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """The stored series, adjusted so that runs with and without personal models can be compared."""
-        found, wanted = dict(self._stored_series), {metric for metric, _ in self._stored_series}
+        """The curves of the compared metrics, adjusted so that runs with and without personal models are comparable."""
+        series, wanted = dict(self._stored_series), {metric for metric, _ in self._stored_series}
         for metric in wanted:
             for label in self.labels:
                 # Without personal models, each client's model is the global one.
-                if (metric, label) not in found and (find_stand_in(metric), label) in found:
-                    found[metric, label] = found[find_stand_in(metric), label]
+                if (metric, label) not in series and (find_stand_in(metric), label) in series:
+                    series[metric, label] = series[find_stand_in(metric), label]
         untrained = {(m, e.label) for e in self.entries for m in wanted if scores_untrained(m, e.outcome.summary)}
-        return {key: seeds for key, seeds in found.items() if key not in untrained}
+        return {key: seeds for key, seeds in series.items() if key not in untrained}
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
-        """Return a strategy's (rounds, values) for each seed. Failed runs are excluded unless all runs failed."""
+        """Return a metric's (rounds, values) for each seed of a strategy. Failed runs count only if all runs failed."""
         return list((self._read_completed(metric, label) or self._series.get((metric, label), {})).values())
 
     def _read_completed(self, metric: str, label: str) -> dict[int, Measured]:
         failed = {entry.seed for entry in self.failed if entry.label == label}
-        return {seed: one for seed, one in self._series.get((metric, label), {}).items() if seed not in failed}
+        return {seed: series for seed, series in self._series.get((metric, label), {}).items() if seed not in failed}
 
     @cached_property
     def budgets(self) -> list[BudgetCurves]:
-        """The main metric against simulated time and client updates. Empty unless all runs simulate time."""
-        main = [one.metric for one in self.measures if one.better is not None and not one.per_round][:1]
+        """The main metric's curves against simulated time and client updates. Empty unless all runs simulate time."""
+        main = [measure.metric for measure in self.measures if measure.better is not None and not measure.per_round][:1]
         main = main if self.asked is None else [self.asked.metric]
-        return [found for metric in main for found in place_on_budgets(metric, self.labels, self._read_completed)]
+        return [curves for metric in main for curves in place_on_budgets(metric, self.labels, self._read_completed)]
 
     @cached_property
     def lost(self) -> list[ComparedRun]:
-        """The runs that are missing from their store. They lack probes and round 0, which are not in rounds.csv."""
-        begun = {
+        """The runs that are missing from the results database.
+
+        Their metrics are read from rounds.csv, which lacks round 0 and the estimates of bias and variance.
+        """
+        with_round_zero = {
             (label, seed)
-            for (_, label), found in self._stored_series.items()
-            for seed, (rounds, _) in found.items()
+            for (_, label), by_seed in self._stored_series.items()
+            for seed, (rounds, _) in by_seed.items()
             if rounds[0] == 0
         }
         trained = (entry for entry in self.entries if entry.outcome.summary.get("rounds"))
-        return [entry for entry in trained if (entry.label, entry.seed) not in begun]
+        return [entry for entry in trained if (entry.label, entry.seed) not in with_round_zero]
 
     @cached_property
     def measures(self) -> list[Measure]:
-        """The compared metrics that these runs report, each with its reduction to one number per run."""
+        """The metrics on which the strategies are compared. Each says how it is reduced to one number per run."""
         reported = {metric for metric, _ in self._series}
         return [measure for measure in self._candidate_measures if measure.metric in reported]
 
     @cached_property
     def _candidate_measures(self) -> list[Measure]:
-        """All candidate measures: accuracy, then the task's metrics and those in `also`, then the other defaults."""
+        """The metrics to compare if the runs report them: accuracy, task metrics, requested ones, other defaults."""
         task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
-        more = [name for name in self.also if name not in {*task_metrics, *(m.name for m in MEASURES)}]
-        named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*task_metrics, *more)]
+        extra = [name for name in self.also if name not in {*task_metrics, *(m.name for m in MEASURES)}]
+        named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*task_metrics, *extra)]
         measures = {measure.metric: measure for measure in (*MEASURES[:1], *named, *MEASURES[1:])}
         return [measures[metric] for metric in put_personal_first(measures)]
 
@@ -272,44 +282,47 @@ class Comparison:
 
         The value is NaN for a run that failed or was not evaluated in that round.
         """
-        found = dict.fromkeys(self.seeds, nan)
+        by_seed = dict.fromkeys(self.seeds, nan)
         for seed, (rounds, values) in self._read_completed(metric, label).items():
-            kept = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
-            if len(kept):
-                found[seed] = float(kept.max() if at == "best" and higher_is_better(metric) else kept.min())
-        return list(found.values())
+            selected = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
+            if len(selected):
+                by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
+        return list(by_seed.values())
 
     def _reduce_series(self, measure: Measure, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":
             return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
         trained = values[rounds > 0]  # Round 0 is the untrained model.
-        kept = trained if measure.per_round else trained[-self.last :]
-        return float(np.mean(kept)) if len(kept) else nan
+        selected = trained if measure.per_round else trained[-self.last :]
+        return float(np.mean(selected)) if len(selected) else nan
 
     def averaged(self, measure: Measure) -> int:
-        """Return how many evaluations a final value averages: `last`, or fewer if a run has fewer evaluations."""
-        ended = ((self._series.get((measure.metric, e.label), {}), e) for e in self.entries if not e.outcome.exit_code)
-        return min([self.last, *(int((found[e.seed][0] > 0).sum()) for found, e in ended if e.seed in found)])
+        """Return how many of the last evaluations are averaged into a final value: `last`, or fewer in a short run."""
+        completed = (
+            (self._series.get((measure.metric, e.label), {}), e) for e in self.entries if not e.outcome.exit_code
+        )
+        return min([self.last, *(int((by_seed[e.seed][0] > 0).sum()) for by_seed, e in completed if e.seed in by_seed)])
 
     @cached_property
     def summaries(self) -> dict[str, dict[str, MeasureSummary]]:
         """The statistics by metric and strategy: mean, interval, difference to the baseline, Holm-adjusted p-value."""
-        found = {}
+        by_measure = {}
         for measure in self.measures:
             values = {label: self.values(measure, label) for label in self.labels}
             others = [label for label in self.labels if label != self.baseline]
             differences = {label: paired_difference(values[label], values[self.baseline]) for label in others}
             adjusted = dict(zip(others, adjust_by_holm([differences[label].p_value for label in others]), strict=True))
-            found[measure.name] = {
+            by_measure[measure.name] = {
                 label: MeasureSummary(t_interval(values[label]), differences.get(label), adjusted.get(label, nan))
                 for label in self.labels
             }
-        return found
+        return by_measure
 
     @cached_property
     def target(self) -> Target | None:
-        """The target for rounds-to-target: the requested one, or one chosen automatically.
+        """The metric value, such as 90% accuracy, for which the comparison reports the rounds needed to reach it.
 
+        This is the user's target if there is one, and otherwise it is chosen automatically.
         The automatic target lies 95% of the way from the initial value to the best final mean. A metric is skipped if a
         run already starts at that level. The result is None if no metric qualifies.
         """
@@ -318,41 +331,46 @@ class Comparison:
         for measure in self.measures:
             if measure.per_round or measure.name == "objective_tv" or measure.better is None:
                 continue
-            ends = [summary.interval.mean for summary in self.summaries[measure.name].values()]
-            ends = [value for value in ends if np.isfinite(value)]
-            begun = [one for label in self.labels for one in self.series(measure.metric, label)]
-            first = [values[0] for rounds, values in begun if rounds[0] == 0 or not self.lost]
-            if ends and first and np.isfinite(first).all():
+            final_means = [summary.interval.mean for summary in self.summaries[measure.name].values()]
+            final_means = [value for value in final_means if np.isfinite(value)]
+            curves = [curve for label in self.labels for curve in self.series(measure.metric, label)]
+            first = [values[0] for rounds, values in curves if rounds[0] == 0 or not self.lost]
+            if final_means and first and np.isfinite(first).all():
                 higher, start = measure.better == "higher", float(np.mean(first))
-                way = (max(ends) if higher else min(ends)) - start
-                level = start + 0.95 * way
-                if way and (level > max(first) if higher else level < min(first)):
-                    return Target(measure.metric, round(level, 3 - floor(log10(abs(way)))), chosen=True)
+                improvement = (max(final_means) if higher else min(final_means)) - start
+                level = start + 0.95 * improvement
+                if improvement and (level > max(first) if higher else level < min(first)):
+                    return Target(measure.metric, round(level, 3 - floor(log10(abs(improvement)))), chosen=True)
         return None
 
     @cached_property
     def reached(self) -> dict[str, list[RoundsToTarget]]:
-        """By label, the round in which each seed reached the target. The round is censored if the seed never did.
+        """For each strategy and seed, the first round in which the metric reached the target value.
 
-        A run that failed or gave up before the target is censored at the last round in which any run was evaluated.
+        A run that never reached the target is marked as `censored` at its last round. If it failed or stopped early, it
+        is censored at the last round in which any run was evaluated.
         """
         if self.target is None:
             return {}
         higher, metric = higher_is_better(self.target.metric), self.target.metric
         measured = (runs for (name, _), runs in self._series.items() if name == metric)
         horizon = max((int(rounds[-1]) for runs in measured for rounds, _ in runs.values()), default=0)
-        never = {(e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")}
-        found: dict[str, list[RoundsToTarget]] = {}
+        ended_early = {
+            (e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")
+        }
+        by_label: dict[str, list[RoundsToTarget]] = {}
         for label in self.labels:
             series = self._series.get((metric, label), {})
             for seed in self.seeds:
-                one = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher=higher)
-                lost = one.censored and ((label, seed) in never or seed not in series)
-                found.setdefault(label, []).append(RoundsToTarget(horizon, censored=True) if lost else one)
-        return found
+                first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher=higher)
+                is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
+                by_label.setdefault(label, []).append(
+                    RoundsToTarget(horizon, censored=True) if is_cut_short else first_round
+                )
+        return by_label
 
     def saved(self, label: str) -> PairedDifference:
-        """Return the rounds that a strategy needs to reach the target, minus those of the baseline, paired by seed.
+        """Return how many more rounds than the baseline a strategy needs to reach the target value, paired by seed.
 
         The result is NaN if a run missed the target.
         """
@@ -364,7 +382,7 @@ class Comparison:
 
     @cached_property
     def table(self) -> pd.DataFrame:
-        """One row for each strategy: every measure with its interval and its paired difference to the baseline."""
+        """A DataFrame with one row per strategy: each metric's mean, interval and paired difference to the baseline."""
         import pandas as pd
 
         rows = []
@@ -384,7 +402,7 @@ class Comparison:
                 median = compute_median_rounds(self.reached[label])
                 row["rounds_to_target"] = median.round
                 row["rounds_to_target_censored"] = median.censored
-                row["reached"] = sum(not one.censored for one in self.reached[label])
+                row["reached"] = sum(not run.censored for run in self.reached[label])
                 if label != self.baseline:
                     row |= _build_interval_columns("rounds_to_target_difference", self.saved(label))
                     row["rounds_to_target_p_logrank"] = self.reached_p(label)
@@ -392,37 +410,38 @@ class Comparison:
         return pd.DataFrame(rows).set_index("strategy")
 
     def curves(self, metric: str, places: int = 100) -> dict[str, ConfidenceBand]:
-        """Return each strategy's mean curve of `metric` with its confidence band, downsampled to `places` points.
+        """Return each strategy's curve of `metric` as a mean over seeds with a confidence band.
 
-        The bands are clipped to the range of the metric.
+        A curve has at most `max_points` points. The bands are clipped to the range of the metric.
         """
-        ends = get_metric_bounds(metric)
-        found = {
-            label: compute_band(self.series(metric, label), places=places).clip_to_range(*ends) for label in self.labels
+        bounds = get_metric_bounds(metric)
+        bands = {
+            label: compute_band(self.series(metric, label), places=places).clip_to_range(*bounds)
+            for label in self.labels
         }
-        return {label: curve for label, curve in found.items() if len(curve.rounds)}
+        return {label: curve for label, curve in bands.items() if len(curve.rounds)}
 
     @cached_property
     def panels(self) -> list[Panel | ForestPlot]:
-        """The panels of the figure: accuracy, loss, paired differences, variance, bytes, and curves over clients."""
+        """The subplots of the comparison's figure: accuracy, loss, paired differences, variance and client scores."""
         titles = {m.name: m for m in self.measures}
         accuracies = [name for name in titles if higher_is_better(name)]
-        if any(name.startswith("personal_") for name in accuracies):  # The panels over clients show the rest.
+        if any(name.startswith("personal_") for name in accuracies):  # The per-client plots show the others.
             accuracies = [name for name in accuracies if name.startswith("test_") or name.endswith("_mean")]
         first = accuracies or [name for name in titles if name == "distance"]
         others = [name for name in ("test_loss", "node_loss_mean", "consensus_distance") if name in titles]
         variances = [name for name in ("update_variance", "probe_variance") if name in titles]
         shown = [titles[name] for name in (*first, *others, *variances)]
         panels: list[Panel | ForestPlot] = [
-            Panel(m.title, self.curves(m.metric), m.metric, target=self._target_of(m)) for m in shown
+            Panel(m.title, self.curves(m.metric), m.metric, target=self._get_target_value(m)) for m in shown
         ]
         for name in (first or others)[:1]:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
-            if any(found.count for found in rows.values()):
+            if any(difference.count for difference in rows.values()):
                 panels.insert(2, ForestPlot(f"{titles[name].title}: paired difference to {self.baseline}", rows))
             sent = {label: next(filter(None, (self.series(m, label) for m in SENT)), []) for label in self.labels}
-            bytes_too = plot_against_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
-            panels += [] if bytes_too is None else [bytes_too]
+            bytes_panel = plot_against_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
+            panels += [] if bytes_panel is None else [bytes_panel]
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
@@ -448,7 +467,7 @@ class Comparison:
     def _repr_html_(self) -> str:
         return render_comparison_html(self)
 
-    def _target_of(self, measure: Measure) -> float | None:
+    def _get_target_value(self, measure: Measure) -> float | None:
         return self.target.value if self.target is not None and self.target.metric == measure.metric else None
 
     def as_json(self) -> dict[str, Any]:
@@ -471,7 +490,7 @@ class Comparison:
                 measure.name: asdict(self.summaries[measure.name][label]) | {"values": self.values(measure, label)}
                 for measure in self.measures
             }
-            found: dict[str, Any] = {
+            strategy: dict[str, Any] = {
                 "label": label,
                 **({"mark": self.marks[label]} if label in self.marks else {}),
                 "options": plain_value(rule),
@@ -479,62 +498,62 @@ class Comparison:
                 "runs": runs,
             }
             if self.target is not None:
-                found["rounds_to_target"] = [asdict(one) for one in self.reached[label]]
-            strategies.append(found)
-        about = {"name": self.name, "baseline": self.baseline, "seeds": self.seeds, "level": LEVEL, "last": self.last}
+                strategy["rounds_to_target"] = [asdict(run) for run in self.reached[label]]
+            strategies.append(strategy)
+        header = {"name": self.name, "baseline": self.baseline, "seeds": self.seeds, "level": LEVEL, "last": self.last}
         target = None if self.target is None else asdict(self.target)
         tuning = {} if self.tuning is None else {"tuning": self.tuning.as_json()}
-        return {**about, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
+        return {**header, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
 
 
-def _build_interval_columns(name: str, found: ConfidenceInterval) -> dict[str, float]:
-    return {name: found.mean, f"{name}_low": found.low, f"{name}_high": found.high}
+def _build_interval_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
+    return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
 
 
-def build_tables(found: Comparison) -> list[TextTable]:
-    """Return a comparison's text tables: tuning results, one table per metric, and the cost to reach the target."""
-    result = [] if found.tuning is None else [found.tuning.as_table()]
-    result += [_measure_table(found, k) for k in range(len(found.measures))]
-    result += [] if found.target is None else [_build_target_table(found)]
-    return result + [table for _, table in list_budget_tables(found)]
+def build_tables(comparison: Comparison) -> list[TextTable]:
+    """Return the text tables of a strategy comparison: tuning results, each metric, and the rounds to the target."""
+    result = [] if comparison.tuning is None else [comparison.tuning.as_table()]
+    result += [_build_measure_table(comparison, k) for k in range(len(comparison.measures))]
+    result += [] if comparison.target is None else [_build_target_table(comparison)]
+    return result + [table for _, table in list_budget_tables(comparison)]
 
 
-def list_budget_tables(found: Comparison) -> list[tuple[str, TextTable]]:
+def list_budget_tables(comparison: Comparison) -> list[tuple[str, TextTable]]:
     """Return (metric, table) pairs that compare strategies by simulated time and by number of client updates.
 
-    The tables give the metric at an equal budget, and the budget needed to reach the target.
+    The tables give the metric after equal time or equally many updates, and the time or updates needed for the target.
     """
-    made, target = [], found.target
-    for curves in found.budgets:
-        made.append((curves.metric, curves.tabulate_values(found.baseline)))
+    tables, target = [], comparison.target
+    for curves in comparison.budgets:
+        tables.append((curves.metric, curves.tabulate_values(comparison.baseline)))
         if target is not None and target.metric == curves.metric:
-            made.append((curves.metric, curves.tabulate_costs(found.baseline, target.value)))
-    return made
+            tables.append((curves.metric, curves.tabulate_costs(comparison.baseline, target.value)))
+    return tables
 
 
-def build_remarks_table(found: Comparison) -> TextTable | None:
-    """Return a table of the runs that failed, had no participants or are missing from the store, or None."""
-    rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in found.failed]
-    empty = ((e, e.outcome.summary.get("empty")) for e in found.entries)
-    rows += [(entry.label, str(entry.seed), str(why)) for entry, why in empty if why]
-    gone = "missing from its store, so probes and round 0 are unavailable; rerun it with --overwrite"
-    rows += [(entry.label, str(entry.seed), gone) for entry in found.lost]
+def build_remarks_table(comparison: Comparison) -> TextTable | None:
+    """Return a table of the runs that failed, had no participants or are missing from the database, or None."""
+    rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
+    empty = ((e, e.outcome.summary.get("empty")) for e in comparison.entries)
+    rows += [(entry.label, str(entry.seed), str(reason)) for entry, reason in empty if reason]
+    missing_note = "missing from the results database, so probes and round 0 are unavailable; rerun it with --overwrite"
+    rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.lost]
     return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
 
 
-def _measure_table(found: Comparison, place: int) -> TextTable:
-    measure = found.measures[place]
-    end = describe_final_values(found.last, found.averaged(measure))
-    probed = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
-    when = "the whole run" if measure.name == "objective_tv" else probed if measure.per_round else end
+def _build_measure_table(comparison: Comparison, index: int) -> TextTable:
+    measure = comparison.measures[index]
+    final_note = describe_final_values(comparison.last, comparison.averaged(measure))
+    mean_note = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
+    period = "the whole run" if measure.name == "objective_tv" else mean_note if measure.per_round else final_note
     rows = []
-    summaries, seeds = found.summaries[measure.name], len(found.seeds)
+    summaries, seeds = comparison.summaries[measure.name], len(comparison.seeds)
     # If runs failed, add a column with the seed counts.
-    short = any(summary.interval.count < seeds for summary in summaries.values())
-    for label in found.labels:
+    has_missing_seeds = any(summary.interval.count < seeds for summary in summaries.values())
+    for label in comparison.labels:
         summary = summaries[label]
-        cells = [found.shown(label), format_with_interval(summary.interval)]
-        cells += [f"{summary.interval.count}/{seeds}"] if short else []
+        cells = [comparison.shown(label), format_with_interval(summary.interval)]
+        cells += [f"{summary.interval.count}/{seeds}"] if has_missing_seeds else []
         if summary.difference is None:
             cells += ["baseline", "", ""]
         else:
@@ -544,41 +563,54 @@ def _measure_table(found: Comparison, place: int) -> TextTable:
                 format_number(summary.p_holm, ".2g"),
             ]
         rows.append(tuple(cells))
-    header = ("", "mean ± 95 %", *(["seeds"] * short), f"difference to {found.baseline}", "p", "p (Holm)")
-    return TextTable(f"{measure.title} ({when}{describe_direction(measure.metric)})", header, tuple(rows))
+    header = (
+        "",
+        "mean ± 95 %",
+        *(["seeds"] * has_missing_seeds),
+        f"difference to {comparison.baseline}",
+        "p",
+        "p (Holm)",
+    )
+    return TextTable(f"{measure.title} ({period}{describe_direction(measure.metric)})", header, tuple(rows))
 
 
-def _build_target_table(found: Comparison) -> TextTable:
-    assert found.target is not None, "the comparison has no target"
-    target, rows = found.target, []
+def _build_target_table(comparison: Comparison) -> TextTable:
+    assert comparison.target is not None, "the comparison has no target"
+    target, rows = comparison.target, []
     sign = "at least" if higher_is_better(target.metric) else "at most"
-    chosen = "; 95 % of the way to the best mean" if target.chosen else ""
-    for label in found.labels:
-        reached = found.reached[label]
-        count = sum(not one.censored for one in reached)
-        cells = [found.shown(label), str(compute_median_rounds(reached)), f"{count}/{len(reached)}"]
-        if label == found.baseline:
+    remarks = "; 95 % of the way to the best mean" if target.chosen else ""
+    for label in comparison.labels:
+        reached = comparison.reached[label]
+        count = sum(not run.censored for run in reached)
+        cells = [comparison.shown(label), str(compute_median_rounds(reached)), f"{count}/{len(reached)}"]
+        if label == comparison.baseline:
             cells += ["baseline", ""]
         else:
-            cells += [format_difference(found.saved(label), ".4g"), format_number(found.reached_p(label), ".2g")]
+            cells += [
+                format_difference(comparison.saved(label), ".4g"),
+                format_number(comparison.reached_p(label), ".2g"),
+            ]
         rows.append(tuple(cells))
-    header = ("", "median", "reached", f"difference to {found.baseline}", "p (log-rank)")
+    header = ("", "median", "reached", f"difference to {comparison.baseline}", "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
-    every = [one for each in found.reached.values() for one in each]
-    censored, apart = any(one.censored for one in every), max(one.apart for one in every)
-    chosen += f"; known to within {apart} rounds" if apart > 1 else ""
+    all_runs = [run for runs in comparison.reached.values() for run in runs]
+    censored, resolution = any(run.censored for run in all_runs), max(run.apart for run in all_runs)
+    remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
     name = get_display_name(target.metric)
-    title = f"rounds until {name} is {sign} {target.value:.10g}{chosen}{note if censored else ''}"
+    title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
     return TextTable(title, header, tuple(rows))
 
 
-def _format_p_value(found: PairedDifference) -> str:
-    return "<1e-16" if found.p_value < 1e-16 else format_number(found.p_value, ".2g")
+def _format_p_value(difference: PairedDifference) -> str:
+    return "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
 
 
-def render_comparison_html(found: Comparison) -> str:
-    """Return a comparison as HTML for a notebook: its tables and its failed runs."""
-    body = "".join(table.as_html() for table in build_tables(found))
-    lost = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in found.failed]
-    title = f"<p><b>{escape(found.name)}</b>, {len(found.seeds)} seeds, in <code>{escape(str(found.folder))}</code></p>"
-    return make_scrollable(escape_control_characters(title + body + "".join(f"<p>{escape(line)}</p>" for line in lost)))
+def render_comparison_html(comparison: Comparison) -> str:
+    """Return the result tables and the failed runs of a strategy comparison as HTML for a notebook."""
+    body = "".join(table.as_html() for table in build_tables(comparison))
+    failures = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in comparison.failed]
+    name, folder = escape(comparison.name), escape(str(comparison.folder))
+    title = f"<p><b>{name}</b>, {len(comparison.seeds)} seeds, in <code>{folder}</code></p>"
+    return make_scrollable(
+        escape_control_characters(title + body + "".join(f"<p>{escape(line)}</p>" for line in failures))
+    )

@@ -1,4 +1,4 @@
-"""The output files of a comparison: CSV, JSON, a PNG, an HTML report, and a figure and tables for a paper."""
+"""Write the results of a strategy comparison as CSV, JSON, PNG and HTML, with a figure and tables for a paper."""
 
 from __future__ import annotations
 
@@ -17,23 +17,27 @@ from fedsim.system.terminal import escape_control_characters
 TABLE, RESULT, PICTURE, PAGE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
 FIGURE = "comparison.pdf"
 LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
-"""The libraries that `write` imports. Importing them takes as long as writing, so callers may preload them."""
+"""The libraries needed to write the files. Importing them takes as long as writing, so callers may preload them."""
 
 
-def write(found: Comparison) -> None:
-    """Write all output files into the comparison's folder."""
-    atomic_write(found.folder / TABLE, escape_text_cells(found.table.reset_index()).to_csv(index=False).encode())
-    if found.tuning is not None:
-        atomic_write(found.folder / TUNING, escape_text_cells(found.tuning.frame).to_csv(index=False).encode())
-    content = json.dumps(to_json_types(found.as_json()), indent=2, allow_nan=False)
-    atomic_write(found.folder / RESULT, f"{content}\n".encode())
-    title = escape_control_characters(found.name)
-    atomic_write(found.folder / PICTURE, draw(title, found.panels))
-    about = build_remarks_table(found)
-    sections = map(PageSection.from_table, [*build_tables(found), *([] if about is None else [about])])
-    atomic_write(found.folder / PAGE, page(found.name, found.panels, [*sections]).encode())
-    atomic_write(found.folder / paper_table.TEX, paper_table.as_tex(found).encode())
-    atomic_write(found.folder / paper_table.MARKDOWN, paper_table.as_markdown(found).encode())
-    atomic_write(found.folder / paper_table.CSV, paper_table.as_csv(found).encode())
-    if found.panels:
-        atomic_write(found.folder / FIGURE, paper_figure.render_vector_figure(title, found.panels, "pdf"))
+def write(comparison: Comparison) -> None:
+    """Write the tables, figures and HTML report of a strategy comparison into its output folder."""
+    atomic_write(
+        comparison.folder / TABLE, escape_text_cells(comparison.table.reset_index()).to_csv(index=False).encode()
+    )
+    if comparison.tuning is not None:
+        atomic_write(
+            comparison.folder / TUNING, escape_text_cells(comparison.tuning.frame).to_csv(index=False).encode()
+        )
+    content = json.dumps(to_json_types(comparison.as_json()), indent=2, allow_nan=False)
+    atomic_write(comparison.folder / RESULT, f"{content}\n".encode())
+    title = escape_control_characters(comparison.name)
+    atomic_write(comparison.folder / PICTURE, draw(title, comparison.panels))
+    problems = build_remarks_table(comparison)
+    sections = map(PageSection.from_table, [*build_tables(comparison), *([] if problems is None else [problems])])
+    atomic_write(comparison.folder / PAGE, page(comparison.name, comparison.panels, [*sections]).encode())
+    atomic_write(comparison.folder / paper_table.TEX, paper_table.as_tex(comparison).encode())
+    atomic_write(comparison.folder / paper_table.MARKDOWN, paper_table.as_markdown(comparison).encode())
+    atomic_write(comparison.folder / paper_table.CSV, paper_table.as_csv(comparison).encode())
+    if comparison.panels:
+        atomic_write(comparison.folder / FIGURE, paper_figure.render_vector_figure(title, comparison.panels, "pdf"))

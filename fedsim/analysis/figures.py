@@ -30,7 +30,7 @@ GRID = "#E8E8E8"
 
 @dataclass(frozen=True)
 class Panel:
-    """The curves of one metric, by label. `over` names the x axis, and `target` is drawn as a horizontal line."""
+    """One subplot: the curves of a metric by strategy label. `target` is drawn as a horizontal line."""
 
     title: str
     curves: Mapping[str, ConfidenceBand]
@@ -40,18 +40,18 @@ class Panel:
 
     @property
     def unit(self) -> str:
-        """The unit for the y axis, or an empty string if the metric is dimensionless."""
+        """The unit to print on the y axis, or an empty string if the plotted metric has no unit."""
         return format_unit(self.metric)
 
     @property
     def positive_range(self) -> tuple[float, float]:
-        """The lowest and the highest positive value of the mean curves, or (0, 0) if no value is positive."""
+        """The lowest and the highest positive y value of the plotted curves, or (0, 0) if no value is positive."""
         means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.curves.values())])
         return (float(means.min()), float(means.max())) if len(means) else (0.0, 0.0)
 
     @property
     def log_axis_floor(self) -> float | None:
-        """The value at which bands are clipped on a log y axis, or None if the axis is linear.
+        """The lower limit for drawing confidence bands on a logarithmic y axis, or None if the axis is linear.
 
         A log axis is used if lower is better and the means span more than a factor of 5.
         """
@@ -68,12 +68,12 @@ class ForestPlot:
 
 
 def list_curve_labels(panels: Sequence[Panel | ForestPlot]) -> list[str]:
-    """Return all curve labels in order of appearance. A label's index determines its color."""
+    """Return the distinct curve labels of all subplots, in order. A label's index determines its color."""
     return list(dict.fromkeys(label for panel in panels if isinstance(panel, Panel) for label in panel.curves))
 
 
 def draw(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
-    """Return the figure as a PNG."""
+    """Draw a grid of subplots with a title and a shared legend, and return it as PNG bytes."""
     from matplotlib import rc_context
 
     figure = create_figure(1, 1)
@@ -83,7 +83,7 @@ def draw(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
 
 
 def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestPlot]) -> None:
-    """Draw a grid of panels with a shared legend into an empty figure, and resize the figure to fit."""
+    """Draw a grid of subplots with a shared legend into an empty matplotlib figure, and resize the figure to fit."""
     from matplotlib import rc_context
     from matplotlib.lines import Line2D
 
@@ -91,8 +91,10 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
     columns = 1 if len(panels) == 1 else 2 if len(panels) in (2, 4) else 3
     rows = max(1, ceil(len(panels) / columns))
     longest = max(map(len, labels), default=0)
-    across = max(1, min(4, int(5.4 * columns / (0.6 + 0.075 * longest))))  # inches per line sample and per character
-    legend_rows = ceil(len(labels) / across)
+    legend_columns = max(
+        1, min(4, int(5.4 * columns / (0.6 + 0.075 * longest)))
+    )  # inches per line sample and per character
+    legend_rows = ceil(len(labels) / legend_columns)
     height = 3.55 * rows + 0.6 + 0.24 * legend_rows
     with rc_context(STYLE):
         figure.set_size_inches(5.4 * columns, height)
@@ -107,14 +109,14 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
             handles,
             labels,
             loc="upper left",
-            ncols=across,
+            ncols=legend_columns,
             bbox_to_anchor=(0.006, 1 - 0.4 / height),
             handlelength=2.6,
             columnspacing=1.8,
             fontsize=9.5,
         )
-        for place, panel in enumerate(panels):
-            axes = figure.add_subplot(rows, columns, place + 1)
+        for index, panel in enumerate(panels):
+            axes = figure.add_subplot(rows, columns, index + 1)
             if isinstance(panel, Panel):
                 draw_curves(axes, panel, labels)
             else:
@@ -122,21 +124,21 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
 
 
 def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 1.0) -> None:
-    """Draw the curves of a panel with their bands. `scale` multiplies line widths and marker sizes."""
+    """Draw mean curves and their confidence bands on matplotlib axes. `scale` multiplies line and marker sizes."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    positive = panel.log_axis_floor
+    log_floor = panel.log_axis_floor
     for label, curve in panel.curves.items():
         k = labels.index(label)
-        colour = COLOURS[k % len(COLOURS)]
+        color = COLOURS[k % len(COLOURS)]
         # Zero cannot be shown on a log axis.
-        mean = np.where(curve.mean > 0, curve.mean, np.nan) if positive else curve.mean
+        mean = np.where(curve.mean > 0, curve.mean, np.nan) if log_floor else curve.mean
         if (curve.count > 1).any():
-            low = np.maximum(curve.low, positive) if positive else curve.low
-            axes.fill_between(curve.rounds, low, curve.high, color=colour, alpha=0.16, lw=0)
-        dots = "o" if len(curve.rounds) <= 3 else ""  # Very short curves are hard to see without markers.
+            low = np.maximum(curve.low, log_floor) if log_floor else curve.low
+            axes.fill_between(curve.rounds, low, curve.high, color=color, alpha=0.16, lw=0)
+        marker = "o" if len(curve.rounds) <= 3 else ""  # Very short curves are hard to see without markers.
         axes.plot(
-            curve.rounds, mean, color=colour, ls=DASHES[k % len(DASHES)], lw=1.7 * scale, marker=dots, ms=4 * scale
+            curve.rounds, mean, color=color, ls=DASHES[k % len(DASHES)], lw=1.7 * scale, marker=marker, ms=4 * scale
         )
     if panel.target is not None:
         axes.axhline(panel.target, color=SOFT, lw=1, ls=":")
@@ -149,10 +151,10 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
             color="#6A6A6A",
             fontsize="small",
         )
-    if positive:
-        _log_scale(axes, panel)
+    if log_floor:
+        _set_log_y_axis(axes, panel)
     axes.set(title=panel.title, xlabel=get_display_name(panel.over), ylabel=panel.unit)
-    if get_metric_or_placeholder(panel.metric).whole and not positive:
+    if get_metric_or_placeholder(panel.metric).whole and not log_floor:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.over == "round", nbins=7))
     if panel.over != "round" and get_metric_or_placeholder(panel.over).unit == "bytes":
@@ -174,7 +176,7 @@ def _needs_log_x(panel: Panel) -> bool:
     return panel.over != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
 
 
-def _log_scale(axes: Axes, panel: Panel) -> None:
+def _set_log_y_axis(axes: Axes, panel: Panel) -> None:
     """Make the y axis logarithmic, starting slightly below the lowest mean, with tick labels in plain notation."""
     from matplotlib.ticker import LogLocator, NullFormatter
 
@@ -188,17 +190,17 @@ def _log_scale(axes: Axes, panel: Panel) -> None:
 
 
 def draw_forest(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale: float = 1.0) -> None:
-    """Draw paired differences, one per row. `scale` multiplies line widths and marker sizes."""
+    """Draw each strategy's difference to the baseline as a dot with a confidence interval, one per row."""
     from matplotlib.patheffects import withStroke
 
     count = len(panel.rows)
     axes.axvline(0, color=SOFT, lw=1)
-    for row, (label, found) in enumerate(panel.rows.items()):
+    for row, (label, difference) in enumerate(panel.rows.items()):
         k = labels.index(label) if label in labels else row
-        colour = COLOURS[k % len(COLOURS)]
-        axes.plot([found.low, found.high], [row, row], color=colour, lw=2.4 * scale, solid_capstyle="round")
-        filled = colour if found.verdict else "white"
-        axes.plot([found.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=colour, mew=1.8 * scale)
+        color = COLOURS[k % len(COLOURS)]
+        axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
+        filled = color if difference.verdict else "white"
+        axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
         axes.annotate(
             label,
             (0, row),

@@ -1,4 +1,4 @@
-"""Find stored runs and load their metrics as pandas frames, with one row per (run, round, metric)."""
+"""Find runs in the results database (the store), and load their metrics as long-format pandas DataFrames."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def load(
 
     Raises
     ------
-    ScenarioError : the store or a run does not exist.
+    ScenarioError : the database or a run does not exist.
 
     Warns
     -----
@@ -68,43 +68,43 @@ def load(
 
 
 def _find_runs_folder(store: str | Path) -> Path | None:
-    """Return the folder of the run or study that `store` names, or None if it names a whole store."""
+    """Return `store` as a path if it is the folder of a run or study, and None if it names a whole database."""
     if "://" in str(store):
         return None
-    place = place_of(store)
-    if _is_shared_store_of_study(place):
-        return place.parent
-    if not os.path.isdir(place) or (place / "fedsim.db").exists():
+    path = place_of(store)
+    if _is_shared_store_of_study(path):
+        return path.parent
+    if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
-    if not _holds_runs(place):
-        raise ScenarioError(f"{place}: is not the folder of a run or study, and contains no store (fedsim.db)")
-    return place
+    if not _holds_runs(path):
+        raise ScenarioError(f"{path}: is not the folder of a run or study, and contains no database (fedsim.db)")
+    return path
 
 
 def _is_shared_store_of_study(path: Path) -> bool:
-    """Return whether a path is `STUDY/fedsim.db` for a study that shares a store. In 0.1, each study had its own."""
+    """Return whether a path is a missing `STUDY/fedsim.db`. Release 0.1 kept a database in each study folder."""
     return path.name == "fedsim.db" and not os.path.exists(path) and any(path.parent.glob("*/summary.json"))
 
 
 def load_checked(
     store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None
 ) -> tuple[pd.DataFrame, list[str]]:
-    """Load metrics as `load` does. Also return a message for each requested metric that none of the runs has."""
+    """Return the metrics of runs as a DataFrame, and a message for each requested metric that no run has."""
     from fedsim.store.queries import list_metric_names
 
     frame = _read_frame(store, runs, metrics)
-    lacking = [name for name in metrics or () if name not in {*frame["metric"]}]
-    if not lacking:
+    missing = [name for name in metrics or () if name not in {*frame["metric"]}]
+    if not missing:
         return frame, []
     rows = store.runs()
     known = sorted(
-        {name for r in (rows if runs is None else chosen(rows, runs)) for name in list_metric_names(store, r.run)}
+        {name for row in (rows if runs is None else chosen(rows, runs)) for name in list_metric_names(store, row.run)}
     )
-    return frame, [f"these runs have no metric {name}{did_you_mean(name, known)}" for name in lacking if known]
+    return frame, [f"these runs have no metric {name}{did_you_mean(name, known)}" for name in missing if known]
 
 
 def find_complete_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
-    """Return the address of a run's store, or None if the run has no store or has undelivered events."""
+    """Return the path or URL of a run's database, or None if it has none or some metrics are not yet written to it."""
     from fedsim.metrics.outputs import store_of
     from fedsim.metrics.spool import SPOOL
 
@@ -112,42 +112,43 @@ def find_complete_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
 
 
 def load_run(folder: str | Path) -> pd.DataFrame:
-    """Return one run's metrics in the format of `load`: from its store if possible, otherwise from rounds.csv."""
+    """Return one run's metrics as a long-format DataFrame, from the results database or else from rounds.csv."""
     from fedsim.metrics.summary import read_summary
 
-    about = read_summary(folder)
-    store = find_complete_store(Path(folder), about)
+    summary = read_summary(folder)
+    store = find_complete_store(Path(folder), summary)
     if store is not None:
         try:
-            return load(store, runs=[str(about["run"])])
+            return load(store, runs=[str(summary["run"])])
         except ScenarioError:
             pass  # The store was removed or replaced, so fall back to rounds.csv.
     frame = read_rounds_csv(folder).melt("round", var_name="metric", value_name="value").dropna(subset="value")
     for name in ("run", "name", "strategy", "seed"):
-        frame[name] = about.get(name)
+        frame[name] = summary.get(name)
     return frame.sort_values(["metric", "round"], kind="stable", ignore_index=True)[list(COLUMNS)]
 
 
 def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -> pd.DataFrame:
-    """Return the metrics of several runs in the format of `load`, opening each store only once.
+    """Return the metrics of several runs as one long-format DataFrame, opening each results database only once.
 
-    A run that is missing from its store is read from rounds.csv, which has neither round 0 nor tagged metrics.
+    A run that is missing from its database is read from rounds.csv. That file lacks round 0 and metrics with a suffix,
+    such as `probe_variance.fedvarp`.
     """
     import pandas as pd
 
     by_store: dict[str, dict[str, Path]] = {}
-    for one in runs:
-        address = find_complete_store(one.folder, one.summary) or ""
-        by_store.setdefault(address, {})[str(one.summary["run"])] = one.folder
+    for result in runs:
+        address = find_complete_store(result.folder, result.summary) or ""
+        by_store.setdefault(address, {})[str(result.summary["run"])] = result.folder
     frames = []
     for store, folders in by_store.items():
-        there: list[str] = []
+        stored_ids: list[str] = []
         with suppress(ScenarioError):  # The store may have been removed or replaced.
             if store:
                 with open_for_reading(store) as opened:
-                    there = [row.run for row in opened.runs([*folders])]
-                    frames.append(_read_frame(opened, there, metrics))
-        for run in (run for run in folders if run not in there):
+                    stored_ids = [row.run for row in opened.runs([*folders])]
+                    frames.append(_read_frame(opened, stored_ids, metrics))
+        for run in (run for run in folders if run not in stored_ids):
             frame = load_run(folders[run])
             frames.append(frame if metrics is None else frame[frame["metric"].isin(metrics)])
     frames = [frame for frame in frames if len(frame)]
@@ -160,7 +161,7 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
 
     path = Path(folder) / "rounds.csv"
     if not path.is_file():
-        raise ScenarioError(f"{path}: there is no such file; check that {folder} is a run folder")
+        raise ScenarioError(f"{path}: the file does not exist; check that {folder} is a run folder")
     with open(path, newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
     # Python's float() is exact, while the default parser of pandas 2 may get the last bit wrong.
@@ -172,35 +173,35 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
 
 
 def open_for_reading(store: str | Path) -> Store:
-    """Open a store read-only, given its file or URL, or a folder of runs. Raises ScenarioError on failure."""
+    """Open a results database read-only, given its file, its URL or a folder of runs. May raise ScenarioError."""
     return _open_store(store, writes=False)
 
 
 def open_for_writing(store: str | Path) -> Store:
-    """Open an existing store for writing, given its file or URL, or a folder of runs."""
-    with open_for_reading(store) as found:
-        place = found.url
-    return _open_store(place, writes=True)
+    """Open an existing results database for writing, given its file, its URL or a folder of runs."""
+    with open_for_reading(store) as opened:
+        url = opened.url
+    return _open_store(url, writes=True)
 
 
-def store_for(words: Sequence[str], store: str | None) -> str:
-    """Choose the store for a command whose run arguments are `words`.
+def store_for(arguments: Sequence[str], store: str | None) -> str:
+    """Choose the results database in which a command looks up the runs named on its command line.
 
-    The result is `store` (the `--store` option) if given, else the first run folder's store, else runs/fedsim.db.
+    The result is `store` (the `--store` option) if given, else that of the first run folder, else runs/fedsim.db.
     """
     if store:
         return store
-    for word in words:
+    for argument in arguments:
         # It may also be a run name that matches an unrelated folder.
-        if word.strip() and os.path.isdir(place_of(word)):
-            place = str(resolve_store(word))
-            if "://" in place or os.path.isfile(place):
-                return place
+        if argument.strip() and os.path.isdir(place_of(argument)):
+            address = str(resolve_store(argument))
+            if "://" in address or os.path.isfile(address):
+                return address
     return "runs/fedsim.db"
 
 
 def resolve_store(store: str | Path) -> str | Path:
-    """Resolve a store argument (file, URL, containing folder, or folder of a run or study) to a file or URL."""
+    """Return the file or URL of the results database, given that file or URL, its folder, or a run or study folder."""
     from fedsim.metrics.outputs import store_of
     from fedsim.metrics.summary import read_summary
 
@@ -214,15 +215,15 @@ def resolve_store(store: str | Path) -> str | Path:
     inside, beside = folder / "fedsim.db", folder.absolute().parent / "fedsim.db"
     if inside.exists():
         return inside
-    for one in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
+    for run_folder in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
         with suppress(ScenarioError):  # Skip damaged summaries.
-            if noted := store_of(one, read_summary(one)):
-                return noted
+            if recorded := store_of(run_folder, read_summary(run_folder)):
+                return recorded
     return beside if beside.exists() else inside
 
 
 def _holds_runs(folder: Path) -> bool:
-    """Return whether a folder belongs to a run or a study."""
+    """Return whether a folder is a run folder or contains run folders."""
     return (folder / "rounds.csv").exists() or any(folder.glob("*/rounds.csv"))
 
 
@@ -233,72 +234,75 @@ def _open_store(store: str | Path | URL, writes: bool) -> Store:
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
 
-    place = store if isinstance(store, URL) else resolve_store(store)
+    address = store if isinstance(store, URL) else resolve_store(store)
     try:
-        return Store(place, create=writes, busy_s=10.0)  # A run may be writing at the same time.
+        return Store(address, create=writes, busy_s=10.0)  # A run may be writing at the same time.
     except (SQLAlchemyError, StoreError) as error:
         reason = " ".join(str(getattr(error, "orig", None) or error).split())
-        raise ScenarioError(f"{place}: cannot be {'written' if writes else 'read'} as a store: {reason}") from error
+        raise ScenarioError(
+            f"{address}: cannot be {'written' if writes else 'read'} as a database: {reason}"
+        ) from error
 
 
 def describe_stored_run(row: RunRow, name: str) -> RunDescription:
-    """Convert a database row to the `RunDescription` that `group_by_scenario` takes, with `name` as the run's name."""
+    """Convert a run's database row to a `RunDescription`, the form used to group runs by scenario."""
     return RunDescription(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 
-def chosen(rows: Sequence[RunRow], words: Sequence[str], *, moved: bool = True) -> list[RunRow]:
-    """Return the runs selected by ids, unique id prefixes, names (all runs with that name) or folders.
+def chosen(rows: Sequence[RunRow], arguments: Sequence[str], *, moved: bool = True) -> list[RunRow]:
+    """Return the runs that the user selected by id, unique id prefix, name (all runs with that name) or folder.
 
-    The folder of a comparison or sweep selects all runs in it. If `moved` is true, a folder that was moved or copied is
-    matched by the run ids in its summaries.
+    The folder of a comparison or sweep selects all runs in it. With `match_moved_folders`, a folder that was moved or
+    copied is matched by the run ids in its summary.json files.
 
     Raises
     ------
     ScenarioError : an argument matches no run, or is an ambiguous id prefix.
     """
-    found: dict[str, RunRow] = {}
-    for word in words:
-        if not word.strip():  # Usually an unset shell variable. It would be a prefix of every id.
+    selected: dict[str, RunRow] = {}
+    for argument in arguments:
+        if not argument.strip():  # Usually an unset shell variable. It would be a prefix of every id.
             raise ScenarioError("the run argument is empty; give an id, a name or a folder")
-        place = os.path.abspath(place_of(word))
-        exact = [row for row in rows if word in (row.run, row.name)] or _list_runs_in_folder(rows, place)
-        exact = exact or (_find_by_summaries(rows, place) if moved else [])
-        hits = exact or [row for row in rows if row.run.startswith(word)]
+        path = os.path.abspath(place_of(argument))
+        exact = [row for row in rows if argument in (row.run, row.name)] or _list_runs_in_folder(rows, path)
+        exact = exact or (_find_by_summaries(rows, path) if moved else [])
+        hits = exact or [row for row in rows if row.run.startswith(argument)]
         if not hits:
-            known = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
-            raise ScenarioError(f"{word}: no run has this id, name or folder; the latest runs are: {known}")
+            latest = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
+            raise ScenarioError(f"{argument}: no run has this id, name or folder; the latest runs are: {latest}")
         if not exact and len(hits) > 1:
             raise ScenarioError(
-                f"{word}: several run ids start with this prefix: {', '.join(row.run for row in hits[:5])}"
+                f"{argument}: several run ids start with this prefix: {', '.join(row.run for row in hits[:5])}; "
+                "give more characters"
             )
-        found |= {row.run: row for row in hits}
-    return list(found.values())
+        selected |= {row.run: row for row in hits}
+    return list(selected.values())
 
 
-def _list_runs_in_folder(rows: Sequence[RunRow], place: str) -> list[RunRow]:
-    """Return the runs stored for a folder, newest first. Runs that were overwritten by later ones are excluded."""
+def _list_runs_in_folder(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
+    """Return the database rows of the runs in a folder, newest first, except runs that were later overwritten."""
     latest: dict[str, RunRow] = {}
     for row in rows:
-        if place in _get_run_folders(row):
+        if folder in _get_run_folders(row):
             latest.setdefault(os.path.abspath(row.folder), row)
     return list(latest.values())
 
 
-def _find_by_summaries(rows: Sequence[RunRow], place: str) -> list[RunRow]:
-    """Return the runs whose summaries are in a folder or its subfolders, wherever they were originally written."""
+def _find_by_summaries(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
+    """Return the runs whose summary.json is in a folder or its subfolders, even if the folder has been moved."""
     from fedsim.metrics.summary import read_summary
 
-    if not os.path.isdir(place):
+    if not os.path.isdir(folder):
         return []
     ids = set()
-    for one in (Path(place), *(path.parent for path in Path(place).glob("*/summary.json"))):
+    for run_folder in (Path(folder), *(path.parent for path in Path(folder).glob("*/summary.json"))):
         with suppress(ScenarioError):
-            ids.add(read_summary(one).get("run"))
+            ids.add(read_summary(run_folder).get("run"))
     return [row for row in rows if row.run in ids]
 
 
 def _get_run_folders(row: RunRow) -> tuple[str, ...]:
-    """Return the folder of a run, and that of its study if it has one."""
+    """Return the absolute paths of a run's folder and of its parent, which may be a comparison or sweep."""
     if not row.folder:
         return ()
     folder = Path(os.path.abspath(row.folder))

@@ -42,7 +42,7 @@ LONGEST_KEY = 200
 
 @dataclass(frozen=True)
 class RunDescription:
-    """The fields of a run that grouping needs. `scenario` is the resolved YAML text, and `started` is a Unix time."""
+    """What is needed to group a run with its other seeds. `scenario` is YAML text, and `started` is a Unix time."""
 
     run: str
     name: str
@@ -54,7 +54,7 @@ class RunDescription:
 
 
 class _ListedRun(Protocol):
-    """The fields needed to distinguish runs with the same name."""
+    """A run's id, name and scenario text: the fields needed to distinguish runs with the same name."""
 
     @property
     def run(self) -> str: ...
@@ -66,40 +66,40 @@ class _ListedRun(Protocol):
 
 @dataclass(frozen=True)
 class RunGroup:
-    """The runs of one scenario with different seeds, and a label for them."""
+    """Runs that have the same scenario and differ only in the seed, with a label for plots and tables."""
 
     label: str
     runs: tuple[RunDescription, ...]
 
     @cached_property
     def results(self) -> dict[int, str]:
-        """By seed, the id of the latest successful run. It supersedes earlier runs with the same seed."""
-        return _find_latest_run_per_seed(about for about in self.runs if about.status in GOOD)
+        """The id of the latest successful run for each seed. Earlier runs with the same seed are ignored."""
+        return _find_latest_run_per_seed(run for run in self.runs if run.status in GOOD)
 
     @property
     def by_seed(self) -> dict[int, str]:
-        """By seed, the id of the run to plot: the latest successful one, or the latest if the group has no success."""
+        """The id of the run to plot for each seed. Unsuccessful runs are used only if no run has succeeded."""
         return self.results or _find_latest_run_per_seed(self.runs)
 
     @property
     def not_counted(self) -> str:
-        """The excluded runs counted by status, such as "1 failed, 2 superseded". Empty if there are none."""
-        others = [about for about in self.runs if about.run not in self.results.values()]
-        found = Counter("superseded" if about.status in GOOD else about.status for about in others)
-        return ", ".join(f"{count} {word}" for word, count in found.items())
+        """A count of the runs that the statistics omit, such as "1 failed, 2 superseded". Empty if there are none."""
+        excluded = [run for run in self.runs if run.run not in self.results.values()]
+        counts = Counter("superseded" if run.status in GOOD else run.status for run in excluded)
+        return ", ".join(f"{count} {status}" for status, count in counts.items())
 
 
 def _find_latest_run_per_seed(runs: Iterable[RunDescription]) -> dict[int, str]:
     """Return the id of the most recently started run of each seed, in order of the seeds' first appearance."""
-    found: dict[int, RunDescription] = {}
-    for about in runs:
-        if about.seed not in found or about.started > found[about.seed].started:
-            found[about.seed] = about
-    return {seed: about.run for seed, about in found.items()}
+    latest: dict[int, RunDescription] = {}
+    for run in runs:
+        if run.seed not in latest or run.started > latest[run.seed].started:
+            latest[run.seed] = run
+    return {seed: run.run for seed, run in latest.items()}
 
 
 def describe_excluded_runs(groups: Iterable[RunGroup]) -> str:
-    """Describe the runs that are excluded from the results of these groups. Empty if there are none."""
+    """Return a note on the failed, unfinished or repeated runs that the statistics omit, or an empty string."""
     return "; ".join(f"{group.label}: {group.not_counted}" for group in groups if group.not_counted)
 
 
@@ -113,7 +113,7 @@ def flatten_yaml(scenario: str) -> dict[str, str]:
     if sections and "".join(sections) == scenario:
         if len(scenario) > LONGEST_SHARED:  # Parsing may stop at a limit, so put long sections last.
             return _flatten_yaml("".join(sorted(sections, key=len)))
-        parts = [_flatten_section(one) for one in sections]
+        parts = [_flatten_section(section) for section in sections]
         if all(parts):
             return {key: value for part in parts for key, value in part.items()}
     return _flatten_yaml(scenario)
@@ -127,11 +127,11 @@ def _flatten_section(text: str) -> dict[str, str]:
 def _flatten_yaml(scenario: str) -> dict[str, str]:
     import yaml
 
-    found: dict[str, str] = {}
+    scalars: dict[str, str] = {}
     if len(scenario) > LONGEST:
-        return found
+        return scalars
     levels: list[_YamlLevel] = []
-    spent = 0
+    key_length = 0
     try:
         # Parse events instead of nodes, so that no objects are built, aliases are not expanded, and parsing can stop
         # early.
@@ -143,19 +143,19 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
                 path = levels[-1].next_item_path(scalar) if levels else ""
                 if scalar is None and not isinstance(event, yaml.AliasEvent):
                     levels.append(_YamlLevel(path, isinstance(event, yaml.MappingStartEvent)))
-                elif scalar is not None and path and len(found) < MOST_NODES:
-                    found[path] = scalar
-                    spent += len(path)
-            if len(levels) > DEEPEST or spent > LONGEST:
+                elif scalar is not None and path and len(scalars) < MOST_NODES:
+                    scalars[path] = scalar
+                    key_length += len(path)
+            if len(levels) > DEEPEST or key_length > LONGEST:
                 break
     except (yaml.YAMLError, ValueError):
         return {}
-    return found
+    return scalars
 
 
 @dataclass
 class _YamlLevel:
-    """A mapping or sequence being parsed. `path` is None if it is a mapping key or is nested in one."""
+    """A YAML mapping or sequence that is being parsed. `path` is its dotted key, or None if it is inside a key."""
 
     path: str | None
     mapping: bool
@@ -163,7 +163,10 @@ class _YamlLevel:
     key: str | None = None
 
     def next_item_path(self, scalar: str | None) -> str | None:
-        """Return the path of the next item, or None for a key. Values under long or non-scalar keys are skipped."""
+        """Return the dotted key of the next item in a YAML collection.
+
+        The result is None if the item is itself a mapping key, or if its key is too long or is not a scalar.
+        """
         self.count += 1
         if self.mapping and self.count % 2:
             self.key = scalar if scalar is not None and len(scalar) <= LONGEST_KEY else None
@@ -175,28 +178,28 @@ class _YamlLevel:
 
 
 def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
-    """Group runs with the same scenario, in order of appearance. Each label lists the group's distinct settings.
+    """Group runs that differ only in the seed. Each group is labeled with the settings that distinguish it.
 
     >>> text = "strategy: {{name: fedstale, beta: {}}}"
     >>> made = [RunDescription(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
     >>> [(group.label, sorted(group.by_seed)) for group in group_by_scenario(made)]
     [('beta=0', [0, 1]), ('beta=1', [0, 1])]
     """
-    together: dict[str | frozenset[tuple[str, str]], list[RunDescription]] = {}
-    for about in runs:
-        text = SECTION.sub(lambda found: "" if found[0].partition(":")[0] in NOT_COMPARED else found[0], about.scenario)
+    groups: dict[str | frozenset[tuple[str, str]], list[RunDescription]] = {}
+    for run in runs:
+        text = SECTION.sub(lambda match: "" if match[0].partition(":")[0] in NOT_COMPARED else match[0], run.scenario)
         # A long scenario is only partly parsed, so compare its text.
-        key = text if len(text) > LONGEST_SHARED else frozenset(_get_grouping_settings(about).items())
-        together.setdefault(key, []).append(about)
+        key = text if len(text) > LONGEST_SHARED else frozenset(_get_grouping_settings(run).items())
+        groups.setdefault(key, []).append(run)
     labels = _build_group_labels(
-        [_get_grouping_settings(members[0]) for members in together.values()], list(together.values())
+        [_get_grouping_settings(members[0]) for members in groups.values()], list(groups.values())
     )
-    return [RunGroup(label, tuple(members)) for label, members in zip(labels, together.values(), strict=True)]
+    return [RunGroup(label, tuple(members)) for label, members in zip(labels, groups.values(), strict=True)]
 
 
-def _get_grouping_settings(about: RunDescription) -> dict[str, str]:
-    """Return the settings that a run is grouped by, or its name and strategy if the scenario has none."""
-    return _select_compared_keys(about.scenario) or {"name": about.name, "strategy.name": about.strategy}
+def _get_grouping_settings(run: RunDescription) -> dict[str, str]:
+    """Return the scenario settings that decide a run's group, or its name and strategy if it has no scenario text."""
+    return _select_compared_keys(run.scenario) or {"name": run.name, "strategy.name": run.strategy}
 
 
 def _select_compared_keys(scenario: str) -> dict[str, str]:
@@ -217,8 +220,8 @@ def find_common_name(names: Iterable[str]) -> str:
     >>> find_common_name(["one", "two"])
     ''
     """
-    found = {*names}
-    common = found if len(found) == 1 else {name.partition(": ")[0] for name in found}
+    distinct = {*names}
+    common = distinct if len(distinct) == 1 else {name.partition(": ")[0] for name in distinct}
     return common.pop() if len(common) == 1 else ""
 
 
@@ -232,48 +235,56 @@ def find_distinguishing_settings(runs: Sequence[_ListedRun]) -> dict[str, str]:
     {'r0': 'beta=0.0', 'r1': 'beta=0.1'}
     """
     named: dict[str, dict[str, dict[str, str]]] = {}
-    count = Counter(about.name for about in runs)
-    for about in runs:
-        if count[about.name] == 1:  # The name is unique, so the scenario need not be parsed.
-            named[about.name] = {about.run: {}}
+    count = Counter(description.name for description in runs)
+    for description in runs:
+        if count[description.name] == 1:  # The name is unique, so the scenario need not be parsed.
+            named[description.name] = {description.run: {}}
             continue
-        kept = {key: value for key, value in _select_compared_keys(about.scenario).items() if key != "strategy.name"}
-        named.setdefault(about.name, {})[about.run] = kept
-    return {run: words for members in named.values() for run, words in _describe_differences(members).items()}
+        settings = {
+            key: value for key, value in _select_compared_keys(description.scenario).items() if key != "strategy.name"
+        }
+        named.setdefault(description.name, {})[description.run] = settings
+    return {run: text for members in named.values() for run, text in _describe_differences(members).items()}
 
 
 def _describe_differences(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
-    known = [leaves for leaves in members.values() if leaves]  # Ignore empty or invalid scenarios.
-    keys = list(dict.fromkeys(key for leaves in known for key in leaves))
-    apart = [key for key in keys if len({leaves.get(key) for leaves in known}) > 1]
-    last = [key.rpartition(".")[2] for key in apart]
-    found = {}
-    for run, leaves in members.items():
-        words = [
-            f"{short if last.count(short) == 1 else key}={leaves[key]}"
-            for key, short in zip(apart, last, strict=True)
-            if leaves.get(key, "null") not in ("null", "")
+    known = [settings for settings in members.values() if settings]  # Ignore empty or invalid scenarios.
+    keys = list(dict.fromkeys(key for settings in known for key in settings))
+    differing = [key for key in keys if len({settings.get(key) for settings in known}) > 1]
+    short_keys = [key.rpartition(".")[2] for key in differing]
+    descriptions = {}
+    for run, settings in members.items():
+        parts = [
+            f"{short if short_keys.count(short) == 1 else key}={settings[key]}"
+            for key, short in zip(differing, short_keys, strict=True)
+            if settings.get(key, "null") not in ("null", "")
         ]
-        found[run] = " ".join(words[:4]) + (" ..." if len(words) > 4 else "")
-    return found
+        descriptions[run] = " ".join(parts[:4]) + (" ..." if len(parts) > 4 else "")
+    return descriptions
 
 
-def _build_group_labels(leaves: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunDescription]]) -> list[str]:
-    names = [{about.name for about in group} for group in members]
+def _build_group_labels(
+    settings: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunDescription]]
+) -> list[str]:
+    names = [{runs.name for runs in group} for group in members]
     if all(len(group) == 1 for group in names) and len(set().union(*names)) == len(names) > 1:
         return [next(iter(group)) for group in names]
-    keys = list(dict.fromkeys(key for group in leaves for key in group))
-    apart = [key for key in keys if len({group.get(key) for group in leaves}) > 1]
-    apart.sort(key=lambda key: (key != "strategy.name", not key.startswith("strategy."), key))
-    last = [key.rpartition(".")[2] for key in apart]
-    found = []
-    for group, about in zip(leaves, members, strict=True):
-        words = (
-            [] if "strategy.name" in apart and "strategy.name" in group else [about[0].strategy] if not apart else []
+    keys = list(dict.fromkeys(key for group in settings for key in group))
+    differing = [key for key in keys if len({group.get(key) for group in settings}) > 1]
+    differing.sort(key=lambda key: (key != "strategy.name", not key.startswith("strategy."), key))
+    short_keys = [key.rpartition(".")[2] for key in differing]
+    labels = []
+    for group, runs in zip(settings, members, strict=True):
+        parts = (
+            []
+            if "strategy.name" in differing and "strategy.name" in group
+            else [runs[0].strategy]
+            if not differing
+            else []
         )
-        for key, short in zip(apart, last, strict=True):
+        for key, short in zip(differing, short_keys, strict=True):
             if key in group and group[key] not in ("null", ""):
-                shown = short if last.count(short) == 1 else key
-                words.append(group[key] if key == "strategy.name" else f"{shown}={group[key]}")
-        found.append(" ".join(words[:4]) + (" ..." if len(words) > 4 else "") or about[0].strategy)
-    return [label if found.count(label) == 1 else f"{label} #{place + 1}" for place, label in enumerate(found)]
+                shown = short if short_keys.count(short) == 1 else key
+                parts.append(group[key] if key == "strategy.name" else f"{shown}={group[key]}")
+        labels.append(" ".join(parts[:4]) + (" ..." if len(parts) > 4 else "") or runs[0].strategy)
+    return [label if labels.count(label) == 1 else f"{label} #{index + 1}" for index, label in enumerate(labels)]

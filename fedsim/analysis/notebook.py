@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class NotebookFigure(Figure):
-    """A figure that a notebook displays without pyplot."""
+    """A matplotlib figure that a Jupyter notebook displays without pyplot."""
 
     def _repr_png_(self) -> bytes:
         file = io.BytesIO()
@@ -32,7 +32,7 @@ class NotebookFigure(Figure):
 
 
 def plot(title: str, panels: Sequence[Panel | ForestPlot]) -> Figure:
-    """Return the panels as a matplotlib figure that is not registered with pyplot."""
+    """Return a matplotlib figure with the given subplots, for a notebook. It is not registered with pyplot."""
     figure = NotebookFigure()
     FigureCanvasAgg(figure)
     draw_panel_grid(figure, escape_control_characters(title), panels)
@@ -40,7 +40,7 @@ def plot(title: str, panels: Sequence[Panel | ForestPlot]) -> Figure:
 
 
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
-    """Plot the main metrics of a run: the headline metrics, the task's metrics and the training loss."""
+    """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
     reported = set(rounds["metric"])
     named = select_task_metrics(name for name in summary.get("final", {}) if name != "round")
     panels: list[Panel | ForestPlot] = []
@@ -58,7 +58,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
 
 
 def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
-    """Return an HTML table with a run's identity, status and final metrics."""
+    """Return an HTML table with a run's id, strategy, seed, status and final metrics."""
     facts = {"run": run, **{name: summary.get(name) for name in ("strategy", "seed", "clients", "rounds", "status")}}
     facts |= {"reason": summary.get("reason"), "folder": folder}
     rows = [(name, str(value)) for name, value in facts.items() if value is not None]

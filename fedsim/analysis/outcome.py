@@ -1,4 +1,4 @@
-"""The outcome of one run in a study."""
+"""The result of one run in a comparison or sweep: its status, exit code and final metrics."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class RunResult:
     status : completed, stopped, diverged, interrupted or failed.
     summary : the content of summary.json.
     exit_code, error : 0 and an empty string, unless the run failed.
-    recognised : whether the run had already finished earlier and was reused.
+    was_reused : whether the run had finished in an earlier call and was not trained again.
     """
 
     folder: Path
@@ -33,17 +33,17 @@ class RunResult:
     error: str = ""
     recognised: bool = False
     anew: str = ""
-    """Why an earlier result was not reused: the change in the scenario's input files. Empty if there was none."""
+    """Why an earlier result was not reused, for example a changed input file. Empty if there was no such result."""
 
     @property
     def final(self) -> Mapping[str, float]:
-        """The metrics of the last evaluation. Empty if the run was never evaluated."""
+        """The metrics of the run's last evaluation, by name. Empty if the run was never evaluated."""
         final: Mapping[str, float] = self.summary.get("final", {})
         return final
 
     @property
     def headlines(self) -> dict[str, float]:
-        """The main final metrics, for a one-line summary."""
+        """The run's most important final metrics, such as test accuracy and loss, for a one-line summary."""
         # Fine-tuning (`evaluate.personal_epochs`) leaves the global model unchanged, so its result is shown too.
         fine_tuned = (name for name in self.final if name.startswith("personal_") and name.endswith("_mean"))
         names = (*HEADLINES, *fine_tuned) if self.personal_metric is None else (self.personal_metric,)
@@ -51,6 +51,6 @@ class RunResult:
 
     @property
     def personal_metric(self) -> str | None:
-        """The name of the metric that ranks a run with personal models, or None if the run has no personal models."""
+        """The main metric of a personalized run, such as `personal_accuracy_mean`. None without personal models."""
         per_client = self.summary.get("judged") or {}
         return f"personal_{per_client['metric']}_mean" if per_client.get("personal_models") else None

@@ -34,20 +34,20 @@ class ConfidenceInterval:
 
     @property
     def half_width(self) -> float:
-        """Half the interval's width. It is 0 if the width is only a rounding error."""
+        """Half the width of the confidence interval. It is 0 if the width is only a rounding error."""
         half = (self.high - self.low) / 2
         return 0.0 if half < 1e-12 * abs(self.mean) else half
 
 
 @dataclass(frozen=True)
 class PairedDifference(ConfidenceInterval):
-    """A mean difference to the baseline within seeds, its interval, and the paired t-test's two-sided p-value."""
+    """The mean per-seed difference between two strategies, with its confidence interval and t-test p-value."""
 
     p_value: float
 
     @property
     def verdict(self) -> str:
-        """The side of zero that the interval lies on, "above" or "below". Empty if it contains zero or is NaN."""
+        """Whether the whole confidence interval is "above" or "below" zero. An empty string if it is neither."""
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
 
@@ -65,38 +65,40 @@ def t_quantile(count: int, level: float = LEVEL) -> float:
 def t_interval(values: Values, level: float = LEVEL) -> ConfidenceInterval:
     """Return the mean of independent values with its Student's t confidence interval. Non-finite values are ignored.
 
-    >>> found = t_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
-    >>> found.mean, round(found.half, 3), found.count
+    >>> result = t_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
+    >>> result.mean, round(result.half_width, 3), result.count
     (2.0, 2.484, 3)
     """
-    kept = np.asarray(values, dtype=np.float64)
-    kept = kept[np.isfinite(kept)]
-    count = len(kept)
+    finite = np.asarray(values, dtype=np.float64)
+    finite = finite[np.isfinite(finite)]
+    count = len(finite)
     if count == 0:
         return ConfidenceInterval(nan, nan, nan, 0)
-    mean = float(kept.mean())
+    mean = float(finite.mean())
     if count == 1:
         return ConfidenceInterval(mean, nan, nan, 1)
-    half = t_quantile(count, level) * float(kept.std(ddof=1)) / sqrt(count)
+    half = t_quantile(count, level) * float(finite.std(ddof=1)) / sqrt(count)
     return ConfidenceInterval(mean, mean - half, mean + half, count)
 
 
 def paired_difference(values: Values, baseline: Values, level: float = LEVEL) -> PairedDifference:
-    """Return the mean of `values - baseline` with its interval and p-value. Entry i of both belongs to one seed.
+    """Return the mean of `values - baseline` with its interval and p-value. Both have one entry per seed.
 
-    >>> found = paired_difference([11.0, 22.0, 33.0], [10.0, 20.0, 30.0])   # differences 1, 2, 3
-    >>> found.mean, round(found.half, 3), round(found.p_value, 4)   # t = 2 / (1 / sqrt(3)) = 3.464 on 2 degrees
+    >>> result = paired_difference([11.0, 22.0, 33.0], [10.0, 20.0, 30.0])   # differences 1, 2, 3
+    >>> result.mean, round(result.half_width, 3), round(result.p_value, 4)   # t = 3.464 with 2 degrees of freedom
     (2.0, 2.484, 0.0742)
     """
-    ours, theirs = np.asarray(values, dtype=np.float64), np.asarray(baseline, dtype=np.float64)
-    assert ours.shape == theirs.shape, "both arrays need one value per seed"
-    both = np.isfinite(ours) & np.isfinite(theirs)
-    differences = ours[both] - theirs[both]
-    found = t_interval(differences, level)
-    return PairedDifference(found.mean, found.low, found.high, found.count, _p_value(differences))
+    first, second = np.asarray(values, dtype=np.float64), np.asarray(baseline, dtype=np.float64)
+    assert first.shape == second.shape, "both arrays need one value per seed"
+    both = np.isfinite(first) & np.isfinite(second)
+    differences = first[both] - second[both]
+    interval = t_interval(differences, level)
+    return PairedDifference(
+        interval.mean, interval.low, interval.high, interval.count, _compute_t_test_p_value(differences)
+    )
 
 
-def _p_value(differences: npt.NDArray[np.float64]) -> float:
+def _compute_t_test_p_value(differences: npt.NDArray[np.float64]) -> float:
     """Return the two-sided p-value of the t-test that the mean is zero."""
     from scipy.special import stdtr
 
@@ -118,18 +120,18 @@ def adjust_by_holm(p_values: Sequence[float]) -> list[float]:
     order = sorted((k for k, p in enumerate(p_values) if p == p), key=lambda k: p_values[k])
     adjusted = [nan] * len(p_values)
     largest = 0.0
-    for place, k in enumerate(order):
-        largest = max(largest, min(1.0, (len(order) - place) * p_values[k]))  # keep the adjusted values monotonic
+    for rank, k in enumerate(order):
+        largest = max(largest, min(1.0, (len(order) - rank) * p_values[k]))  # Keep the values monotonic.
         adjusted[k] = largest
     return adjusted
 
 
 @dataclass(frozen=True)
 class RoundsToTarget:
-    """The first evaluated round in which a run reached the target.
+    """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
 
     If `censored` is true, the run had not reached the target by `round`, its last evaluation. The previous evaluation
-    was `apart` rounds earlier, so the true round lies between `earliest` and `round`.
+    was `apart` rounds earlier, so the true round lies between `earliest_possible_round` and `round`.
     """
 
     round: int
@@ -138,7 +140,7 @@ class RoundsToTarget:
 
     @property
     def earliest(self) -> int:
-        """The first round in which the target may have been reached."""
+        """The earliest round in which the run may have reached the target: the round after the previous evaluation."""
         return self.round - self.apart + 1
 
     def __str__(self) -> str:
@@ -146,7 +148,7 @@ class RoundsToTarget:
 
 
 def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, higher: bool) -> RoundsToTarget:
-    """Return the first round whose value is at least (`higher`) or at most the target.
+    """Return the first round in which a metric is at least `target`, or at most `target` if lower values are better.
 
     >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.5, higher=True))
     '10'
@@ -160,10 +162,11 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
 
 
 def compute_rounds_difference(
-    found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
+    runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
 ) -> PairedDifference:
-    """Return the paired difference `found - times * baseline` in rounds to a target. It is NaN if a run is censored.
+    """Return the mean per-seed difference `runs - times * baseline` in the rounds needed to reach a target value.
 
+    The result is NaN if any run never reached the target.
     The exact round between two evaluations is unknown, so the result is conservative. The interval covers both the
     lowest and the highest possible differences, and the p-value is that of the possible differences closest to zero.
 
@@ -172,19 +175,19 @@ def compute_rounds_difference(
     >>> apart.mean, apart.low, apart.high
     (10.0, 1.0, 19.0)
     """
-    if any(one.censored for one in (*found, *baseline)):
+    if any(run.censored for run in (*runs, *baseline)):
         return paired_difference([], [])
-    ours, theirs = [one.round for one in found], [times * one.round for one in baseline]
-    seen = paired_difference(ours, theirs)
-    least = paired_difference([one.earliest for one in found], theirs)
-    most = paired_difference(ours, [times * one.earliest for one in baseline])
-    level = seen.count > 1 and least.mean <= 0 <= most.mean
-    p_value = 1.0 if level else (least if least.mean > 0 else most).p_value
-    return replace(seen, low=least.low, high=most.high, p_value=p_value)
+    rounds, baseline_rounds = [run.round for run in runs], [times * run.round for run in baseline]
+    observed = paired_difference(rounds, baseline_rounds)
+    lowest = paired_difference([run.earliest for run in runs], baseline_rounds)
+    highest = paired_difference(rounds, [times * run.earliest for run in baseline])
+    may_be_zero = observed.count > 1 and lowest.mean <= 0 <= highest.mean
+    p_value = 1.0 if may_be_zero else (lowest if lowest.mean > 0 else highest).p_value
+    return replace(observed, low=lowest.low, high=highest.high, p_value=p_value)
 
 
-def log_rank(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> float:
-    """Return the two-sided permutation p-value of the log-rank test that both groups reach the target equally soon.
+def log_rank(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> float:
+    """Return the two-sided p-value of a log-rank permutation test that two strategies reach a target equally soon.
 
     A run that never reached the target is censored at its last round. The result is NaN if there is nothing to compare:
     fewer than two seeds, no run that reached the target, or no round in which both groups were observed.
@@ -195,11 +198,13 @@ def log_rank(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]
     >>> log_rank([late, late], [late, late])
     nan
     """
-    return log_rank_z(found, baseline)[1]
+    return log_rank_z(runs, baseline)[1]
 
 
-def log_rank_z(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> tuple[float, float]:
-    """Return the log-rank statistic z (Mantel 1966) and its permutation p-value. z > 0 means `found` is sooner.
+def log_rank_z(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> tuple[float, float]:
+    """Test whether two strategies reach a target equally soon, with the log-rank test (Mantel 1966).
+
+    Returns the statistic z and its permutation p-value. z > 0 means that `runs` reach the target before `baseline`.
 
     >>> late = RoundsToTarget(10, censored=True)
     >>> [
@@ -210,23 +215,23 @@ def log_rank_z(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarge
     """
     from scipy.stats import CensoredData, logrank
 
-    if min(len(found), len(baseline)) < 2 or all(one.censored for one in (*found, *baseline)):
+    if min(len(runs), len(baseline)) < 2 or all(run.censored for run in (*runs, *baseline)):
         return nan, nan
-    ours, theirs = (
-        CensoredData.right_censored([one.round for one in those], [one.censored for one in those])
-        for those in (found, baseline)
+    sample, baseline_sample = (
+        CensoredData.right_censored([run.round for run in group], [run.censored for run in group])
+        for group in (runs, baseline)
     )
-    with np.errstate(invalid="ignore"):  # there may be no variance
-        test = logrank(ours, theirs)
+    with np.errstate(invalid="ignore"):  # The variance may be zero.
+        test = logrank(sample, baseline_sample)
     if test.pvalue == test.pvalue:
-        return float(test.statistic), _compute_permutation_p_value(_log_rank_scores([*found, *baseline]), len(found))
-    rounds, others = ({one.round for one in those if not one.censored} for those in (found, baseline))
+        return float(test.statistic), _compute_permutation_p_value(_log_rank_scores([*runs, *baseline]), len(runs))
+    rounds, others = ({run.round for run in group if not run.censored} for group in (runs, baseline))
     return (0.0, 1.0) if rounds == others else (nan, nan)
 
 
 def _log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
-    """Return each run's observed minus expected number of events. Their sum over a group is the log-rank numerator."""
-    rounds, reached = np.array([one.round for one in runs]), np.array([not one.censored for one in runs])
+    """Return each run's log-rank score: the observed minus the expected number of times that it reached the target."""
+    rounds, reached = np.array([run.round for run in runs]), np.array([not run.censored for run in runs])
     at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
     scores: npt.NDArray[np.float64] = reached - (at_risk / at_risk.sum(axis=0)).sum(axis=1)
     return scores
@@ -241,7 +246,7 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
     seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the same seed
     are positively correlated.
     """
-    extreme = abs(float(scores[:size].sum())) - 1e-9  # ties must count despite rounding
+    extreme = abs(float(scores[:size].sum())) - 1e-9  # Ties must count despite rounding.
     if extreme <= 0:
         return 1.0
     if len(scores) > EXACT_RUNS:
@@ -253,37 +258,34 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
     # Meet in the middle: enumerate the subsets of each half, and count the extreme pairs by binary search.
     left, right = _subset_sums(scores[: len(scores) // 2]), _subset_sums(scores[len(scores) // 2 :])
     count = 0
-    for taken, sums in enumerate(left):
-        if 0 <= size - taken < len(right):
-            others = np.sort(right[size - taken])
+    for left_size, sums in enumerate(left):
+        if 0 <= size - left_size < len(right):
+            others = np.sort(right[size - left_size])
             count += int((len(others) - np.searchsorted(others, extreme - sums)).sum())
             count += int(np.searchsorted(others, -extreme - sums, side="right").sum())
     return count / comb(len(scores), size)
 
 
 def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64]]:
-    """Return the sums of all subsets, grouped by the subset's size."""
+    """Return the sums of all subsets of `scores`, grouped by the size of the subset."""
     sums, sizes = np.zeros(1), np.zeros(1, np.int8)
     for score in scores:
         sums, sizes = np.concatenate([sums, sums + score]), np.concatenate([sizes, sizes + 1])
     return [sums[sizes == size] for size in range(len(scores) + 1)]
 
 
-def compute_median_rounds(found: Sequence[RoundsToTarget]) -> RoundsToTarget:
-    """Return the median round in which the seeds reached the target. It is censored if fewer than half did.
+def compute_median_rounds(runs: Sequence[RoundsToTarget]) -> RoundsToTarget:
+    """Return the median over seeds of the rounds needed to reach a target. It is censored if fewer than half did.
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 
     >>> str(compute_median_rounds([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
     '20'
-    >>> str(
-    ...     compute_median_rounds(
-    ...         [RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(30, censored=True)]
-    ...     )
-    ... )
+    >>> missed = RoundsToTarget(30, censored=True)
+    >>> str(compute_median_rounds([RoundsToTarget(10), missed, missed]))
     '>30'
     """
-    assert found, "no seeds"
-    ordered = sorted(found, key=lambda one: (one.censored, one.round))
+    assert runs, "a median needs at least one seed"
+    ordered = sorted(runs, key=lambda run: (run.censored, run.round))
     middle = ordered[ceil(len(ordered) / 2) - 1]
     return ordered[-1] if middle.censored else middle

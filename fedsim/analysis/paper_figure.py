@@ -47,7 +47,7 @@ def render_vector_figure(
     kind: Literal["pdf", "svg"],
     width: Literal["column", "text"] | None = None,
 ) -> bytes:
-    """Return the panels as a vector figure with one legend. Each panel's metric and unit label its axis.
+    """Return a PDF or SVG figure for a paper, with the given subplots and one shared legend.
 
     The title goes only into the file's metadata, since a paper has captions. If `width` is None, up to three panels get
     the column width and more get the text width.
@@ -62,23 +62,27 @@ def render_vector_figure(
     columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
     rows = ceil(len(panels) / columns)
     inches = TEXT if wide else COLUMN
-    across = max(1, min(8 if wide else 4, len(labels), int(inches / (0.5 + LETTER * max(map(len, labels), default=1)))))
-    legend = 0.15 * ceil(len(labels) / across) + 0.08
+    legend_columns = max(
+        1, min(8 if wide else 4, len(labels), int(inches / (0.5 + LETTER * max(map(len, labels), default=1))))
+    )
+    legend = 0.15 * ceil(len(labels) / legend_columns) + 0.08
     height = HEIGHT * rows + legend
     with rc_context(_STYLE):
-        made = Figure(figsize=(inches, height))
-        made.set_layout_engine("constrained", w_pad=0.03, h_pad=0.04, rect=(0, 0, 1, 1 - legend / height))
+        figure = Figure(figsize=(inches, height))
+        figure.set_layout_engine("constrained", w_pad=0.03, h_pad=0.04, rect=(0, 0, 1, 1 - legend / height))
         lines = [
             Line2D([], [], color=COLOURS[k % len(COLOURS)], ls=DASHES[k % len(DASHES)], lw=1.2)
             for k in range(len(labels))
         ]
-        made.legend(lines, labels, loc="upper center", ncols=across, handlelength=2.4, columnspacing=1.2, borderpad=0.1)
-        for place, panel in enumerate(panels):
-            _draw_panel(made.add_subplot(rows, columns, place + 1), panel, labels)
+        figure.legend(
+            lines, labels, loc="upper center", ncols=legend_columns, handlelength=2.4, columnspacing=1.2, borderpad=0.1
+        )
+        for index, panel in enumerate(panels):
+            _draw_panel(figure.add_subplot(rows, columns, index + 1), panel, labels)
         file = io.BytesIO()
         # Omit the date, so that the output is reproducible.
-        about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {"Date": None}
-        made.savefig(file, format=kind, metadata=about | {"Title": title})
+        metadata: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {"Date": None}
+        figure.savefig(file, format=kind, metadata=metadata | {"Title": title})
     return file.getvalue()
 
 

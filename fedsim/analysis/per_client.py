@@ -22,11 +22,11 @@ from fedsim.store import schema
 from fedsim.store.database import Store
 
 MODELS = {"client": "global model", "personal": "personal model", "last_seen": "model as last seen"}
-"""The label of each kind of model."""
+"""The legend label of each model that a client can be evaluated with."""
 _DECILES = 10
 
 Points = tuple[Rounds, Vector, Vector]
-"""A curve of one run: the keys by which seeds are aligned, the x values and the y values."""
+"""One run's curve as three arrays: an integer id for each point, by which seeds are matched, and the x and y values."""
 
 
 def find_stand_in(metric: str) -> str:
@@ -39,9 +39,9 @@ def find_stand_in(metric: str) -> str:
 
 
 def scores_untrained(metric: str, summary: Mapping[str, object]) -> bool:
-    """Return whether `metric` evaluates a global model that is incomplete, because its private layers never trained."""
-    judged = summary.get("judged")
-    incomplete = isinstance(judged, Mapping) and judged.get("global_model") == "incomplete"
+    """Return whether `metric` evaluates a global model with untrained layers, which only the clients train."""
+    evaluation = summary.get("judged")
+    incomplete = isinstance(evaluation, Mapping) and evaluation.get("global_model") == "incomplete"
     return incomplete and metric.startswith(("test_", "client_"))
 
 
@@ -59,20 +59,20 @@ def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | Non
             return None
         query = select(blobs.name, blobs.dtype, blobs.shape, blobs.data).where(blobs.run == run, blobs.round == last)
         rows = connection.execute(query.where(blobs.name.startswith(PREFIX, autoescape=True))).all()
-    found = {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
-    scores = ClientScores.from_vectors(found)
+    vectors = {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
+    scores = ClientScores.from_vectors(vectors)
     return None if scores is None else (int(last), scores)
 
 
 def read_final_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
-    """Return the final scores of those runs that evaluated clients and whose store is available."""
-    found = []
+    """Return the last per-client evaluation of each run that has one, as read from the results database."""
+    evaluations = []
     for run in runs:
-        place = find_complete_store(run.folder, run.summary) if "judged" in run.summary else None
-        if place is not None:
-            with suppress(ScenarioError), open_for_reading(place) as store:  # The store may have been removed.
-                found.append(read_client_scores(store, str(run.summary["run"])))
-    return [scores for _, scores in filter(None, found)]
+        address = find_complete_store(run.folder, run.summary) if "judged" in run.summary else None
+        if address is not None:
+            with suppress(ScenarioError), open_for_reading(address) as store:  # The database may be gone.
+                evaluations.append(read_client_scores(store, str(run.summary["run"])))
+    return [scores for _, scores in filter(None, evaluations)]
 
 
 def _compute_percentiles(scores: ClientScores, kind: str) -> Points | None:
@@ -83,14 +83,15 @@ def _compute_percentiles(scores: ClientScores, kind: str) -> Points | None:
 def _average_by_probability(scores: ClientScores, kind: str) -> Points | None:
     if scores.probabilities is None:
         return None
-    # All kinds use the deciles of the clients that are not held out, as the metrics do.
+    # As in the metrics, the deciles are always those of the clients that are not held out.
     trained = np.flatnonzero(scores.counted["client"])
     deciles = np.array_split(trained[np.argsort(scores.probabilities[trained], kind="stable")], _DECILES)
-    kept = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.counted[kind][part]).any()}
+    members = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.counted[kind][part]).any()}
     x, y = (
-        np.array([one[part].mean() for part in kept.values()]) for one in (scores.probabilities, scores.values[kind])
+        np.array([array[part].mean() for part in members.values()])
+        for array in (scores.probabilities, scores.values[kind])
     )
-    return (np.array([*kept]), x, y) if kept else None
+    return (np.array([*members]), x, y) if members else None
 
 
 def _average_by_absence(scores: ClientScores, kind: str) -> Points | None:
@@ -99,12 +100,16 @@ def _average_by_absence(scores: ClientScores, kind: str) -> Points | None:
     lengths = group_by_absence(np.where(np.isnan(values), np.nan, scores.absence), scores.absence)
     if len(means) < 2:
         return None
-    return np.array([one.start for one in means]), np.array([*lengths.values()]), np.array([*means.values()])
+    return (
+        np.array([lengths_range.start for lengths_range in means]),
+        np.array([*lengths.values()]),
+        np.array([*means.values()]),
+    )
 
 
 @dataclass(frozen=True)
 class View:
-    """One way to plot the clients' scores. `title` follows the metric's name, and `axis` labels the x axis."""
+    """One type of plot of per-client scores, such as accuracy against participation probability."""
 
     name: str
     title: str
@@ -120,16 +125,16 @@ VIEWS = (
 
 
 def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Panel]:
-    """Return one panel for each view that applies. `runs` gives the final scores of each seed, by label.
+    """Return plots of the clients' final scores: by percentile, by participation probability and by length of absence.
 
-    With several labels, each has one curve: that of its personal models, or else that of its global model. A single
-    label has a curve for each kind of model.
+    `runs` holds the scores of each seed, by strategy label. With several strategies, each has one curve: that of its
+    personal models, or else that of its global model. A single strategy has a curve for each kind of model.
     """
     metric = next((seeds[0].metric for seeds in runs.values() if seeds), None)
-    shown = {label: [one for one in seeds if one.metric == metric] for label, seeds in runs.items()}
+    matching = {label: [scores for scores in seeds if scores.metric == metric] for label, seeds in runs.items()}
     curves = {
         label: (seeds, "personal" if "personal" in seeds[0].values else "client")
-        for label, seeds in shown.items()
+        for label, seeds in matching.items()
         if seeds
     }
     if len(runs) == 1 and curves:
@@ -139,7 +144,7 @@ def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Pane
     for view in VIEWS:
         bands = {}
         for label, (seeds, kind) in curves.items():
-            if points := [*filter(None, (view.compute(one, kind) for one in seeds if kind in one.values))]:
+            if points := [*filter(None, (view.compute(scores, kind) for scores in seeds if kind in scores.values))]:
                 bands[label] = _average_seeds(points).clip_to_range(*get_metric_bounds(name))
         if bands:
             panels.append(Panel(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, over=view.axis))
@@ -150,24 +155,24 @@ def _average_seeds(points: Sequence[Points]) -> ConfidenceBand:
     """Return the mean curve over seeds with its confidence band. A seed counts only where it has a point."""
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
-    for seed, (key, across, up) in enumerate(points):
-        x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = across, up
+    for seed, (key, x_values, y_values) in enumerate(points):
+        x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = x_values, y_values
     return replace(compute_band([(keys, row) for row in y]), rounds=np.nanmean(x, axis=0))
 
 
 def describe_client_scores(store: Store, run: str) -> dict[str, object]:
-    """Return the curves of a run's latest per-client evaluation as plain data. `views` is empty if it has none."""
-    found = read_client_scores(store, run)
-    if found is None:
+    """Return the plots of a run's latest per-client evaluation as JSON data. `views` is empty if there is none."""
+    evaluation = read_client_scores(store, run)
+    if evaluation is None:
         return {"round": None, "metric": None, "views": []}
-    round, scores = found
+    round, scores = evaluation
     views = []
     for view in VIEWS:
         points = {kind: view.compute(scores, kind) for kind in scores.values}
         curves = [
-            {"model": kind, "label": MODELS[kind], "x": one[1].tolist(), "y": one[2].tolist()}
-            for kind, one in points.items()
-            if one is not None and np.isfinite([one[1], one[2]]).all()
+            {"model": kind, "label": MODELS[kind], "x": curve[1].tolist(), "y": curve[2].tolist()}
+            for kind, curve in points.items()
+            if curve is not None and np.isfinite([curve[1], curve[2]]).all()
         ]
         views += [{"name": view.name, "title": view.title, "axis": view.axis, "curves": curves}] if curves else []
     return {"round": round, "metric": scores.metric, "views": views}

@@ -63,13 +63,13 @@ MEASURES = (
     "probe_bias2.this",
     "objective_tv",
 )
-"""The metrics that a report shows. Those in `PER_ROUND` are averaged over rounds; the others use their final value."""
+"""The metrics that a report shows. Those in `AVERAGED_METRICS` use their mean, the others their final value."""
 
 PER_ROUND = ("update_variance", "probe_variance.this", "probe_bias2.this")
 NARROW = 10.8
-"""The width of a two-panel figure from `figures.draw`, in inches."""
+"""The width of a two-panel figure in a PNG report, in inches."""
 PICTURED = 4
-"""The maximum number of groups whose participation is drawn."""
+"""The maximum number of participation or cluster heat maps in a report."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +82,7 @@ class Report:
 
     @cached_property
     def run_groups(self) -> list[RunGroup]:
-        """The groups, in the order in which the runs began."""
+        """The report's runs, grouped so that each group differs only in the seed, in the order in which they began."""
         ordered = sorted(self.rows, key=lambda row: row.started)
         common = f"{find_common_name(row.name for row in self.rows)}: "
         return group_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
@@ -90,77 +90,77 @@ class Report:
     @cached_property
     def _series_by_run(self) -> dict[Pair, Series]:
         wanted = (*self._candidate_metrics, *SOURCES)
-        kept = [
+        pairs = [
             (row.run, metric) for row in self.rows for metric in wanted if not scores_untrained(metric, row.summary)
         ]
-        found = read_series(self.store, dict.fromkeys(kept, -1))
+        series = read_series(self.store, dict.fromkeys(pairs, -1))
         # Without personal models, each client's model is the global one.
-        stand_ins = {
-            (run, metric): found[key] for run, metric in kept if (key := (run, find_stand_in(metric))) in found
+        fallbacks = {
+            (run, metric): series[key] for run, metric in pairs if (key := (run, find_stand_in(metric))) in series
         }
-        return stand_ins | found
+        return fallbacks | series
 
     @cached_property
     def _candidate_metrics(self) -> list[str]:
-        """All candidate metrics: accuracy, then the metrics of the runs' tasks, then the other defaults."""
-        found_names = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
-        return put_personal_first([*MEASURES[:1], *found_names, *MEASURES[1:]])
+        """The metrics to show if the runs have them: accuracy, then the task's metrics, then the other defaults."""
+        task_metrics = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
+        return put_personal_first([*MEASURES[:1], *task_metrics, *MEASURES[1:]])
 
     def _get_group_series(self, group: RunGroup, metric: str) -> dict[int, Series]:
-        """Return the (rounds, values) series of a metric for each seed of a group."""
-        found = {seed: self._series_by_run.get((run, metric)) for seed, run in group.by_seed.items()}
-        return {seed: one for seed, one in found.items() if one is not None}
+        """Return a metric's (rounds, values) for each seed of one scenario in the report."""
+        by_seed = {seed: self._series_by_run.get((run, metric)) for seed, run in group.by_seed.items()}
+        return {seed: series for seed, series in by_seed.items() if series is not None}
 
     def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
-        """Return a metric's series by seed for the group `label`. Empty if the group is excluded from statistics."""
+        """Return a metric's (rounds, values) by seed for the runs named `label`. Empty if none of them succeeded."""
         group = next(group for group in self.run_groups if group.label == label)
         return self._get_group_series(group, metric) if group.results or len(self.rows) == 1 else {}
 
     @cached_property
     def budgets(self) -> list[BudgetCurves]:
-        """The first metric against simulated time and client updates. Empty unless all runs simulate time."""
+        """The main metric's curves against simulated time and client updates. Empty unless all runs simulate time."""
         labels = [group.label for group in self.run_groups]
         return [
-            one
+            curves
             for metric, _ in self.reported_metrics[:1]
-            for one in place_on_budgets(metric, labels, self._read_counted)
+            for curves in place_on_budgets(metric, labels, self._read_counted)
         ]
 
     @cached_property
     def reported_metrics(self) -> list[tuple[str, str]]:
         """The (name, display name) of each metric in the report that at least one run has."""
-        there = {metric for _, metric in self._series_by_run}
-        return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in there]
+        available = {metric for _, metric in self._series_by_run}
+        return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in available]
 
     def compute_final_values(self, metric: str) -> list[dict[int, float]]:
-        """Return, for each group, the metric's final or mean value by seed."""
+        """Return a metric's final value, or mean over rounds, by seed for each scenario in the report."""
 
-        def value(found: Series) -> float:
-            rounds, measured = found
-            kept = measured[rounds > 0] if metric in PER_ROUND else measured[-1:]
-            return float(np.mean(kept)) if len(kept) else float("nan")
+        def value(series: Series) -> float:
+            rounds, measured = series
+            selected = measured[rounds > 0] if metric in PER_ROUND else measured[-1:]
+            return float(np.mean(selected)) if len(selected) else float("nan")
 
-        found = [
-            {seed: value(one) for seed, one in self._get_group_series(group, metric).items()}
+        by_group = [
+            {seed: value(item) for seed, item in self._get_group_series(group, metric).items()}
             for group in self.run_groups
         ]
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
-            return found
-        return [one if group.results else {} for group, one in zip(self.run_groups, found, strict=True)]
+            return by_group
+        return [item if group.results else {} for group, item in zip(self.run_groups, by_group, strict=True)]
 
     def compute_differences(self, metric: str) -> dict[str, PairedDifference]:
-        """Return each group's paired difference to the first group, by label."""
+        """Return each scenario's difference in a metric to the report's first scenario, paired over seeds."""
         values = self.compute_final_values(metric)
-        found = {}
-        for group, ours in list(zip(self.run_groups, values, strict=True))[1:]:
-            seeds = sorted(ours.keys() & values[0].keys())
-            found[group.label] = paired_difference([ours[s] for s in seeds], [values[0][s] for s in seeds])
-        return found
+        differences = {}
+        for group, by_seed in list(zip(self.run_groups, values, strict=True))[1:]:
+            seeds = sorted(by_seed.keys() & values[0].keys())
+            differences[group.label] = paired_difference([by_seed[s] for s in seeds], [values[0][s] for s in seeds])
+        return differences
 
     @cached_property
     def panels(self) -> list[Panel | ForestPlot]:
-        """The curves of every metric, and a forest plot of the paired differences in the first metric."""
-        made: list[Panel | ForestPlot] = []
+        """The report's subplots: the curves of every metric, and the differences to the baseline in the main metric."""
+        subplots: list[Panel | ForestPlot] = []
         for metric, title in self.reported_metrics:
             curves: dict[str, ConfidenceBand] = {}
             for group in self.run_groups:
@@ -171,59 +171,63 @@ class Report:
                 if len(curve.rounds):
                     curves[group.label] = curve
             if curves:
-                made.append(Panel(title, curves, metric))
+                subplots.append(Panel(title, curves, metric))
         if self.reported_metrics:
             metric, title = self.reported_metrics[0]
-            rows = {label: found for label, found in self.compute_differences(metric).items() if found.count}
+            rows = {
+                label: difference for label, difference in self.compute_differences(metric).items() if difference.count
+            }
             if rows:
-                made.insert(
-                    min(2, len(made)), ForestPlot(f"{title}: paired difference to {self.run_groups[0].label}", rows)
+                subplots.insert(
+                    min(2, len(subplots)), ForestPlot(f"{title}: paired difference to {self.run_groups[0].label}", rows)
                 )
         labels = [group.label for group in self.run_groups]
         summaries = {row.run: row.summary for row in self.rows}
         staleness = build_staleness_panels(
             {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.run_groups}
         )
-        arranged = arrange_panels(made, self.budgets, self._read_counted, labels)
+        arranged = arrange_panels(subplots, self.budgets, self._read_counted, labels)
         return [*arranged, *staleness, *self._build_cluster_curves(), *self._build_client_panels()]
 
     def _build_client_panels(self) -> list[Panel]:
-        """Return the curves over clients, from each run's latest per-client evaluation."""
-        found = {g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.run_groups}
-        return build_client_panels({label: [one[1] for one in seeds if one] for label, seeds in found.items()})
+        """Return plots of the clients' individual scores, from each run's latest per-client evaluation."""
+        evaluations = {
+            g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.run_groups
+        }
+        return build_client_panels(
+            {label: [evaluation[1] for evaluation in seeds if evaluation] for label, seeds in evaluations.items()}
+        )
 
     def _build_cluster_curves(self) -> list[Panel]:
-        """Return the per-cluster curves. Only each group's first seed is used, as cluster numbers vary by seed."""
-        alone, curves = len(self.run_groups) == 1, dict[str, dict[str, ConfidenceBand]]()
+        """Return plots of each cluster's metrics. Only the first seed is used, since cluster numbers vary by seed."""
+        is_single, curves = len(self.run_groups) == 1, dict[str, dict[str, ConfidenceBand]]()
         for group in self.run_groups:
             run = group.by_seed[min(group.by_seed)]
-            found_names = [
-                name for name in list_metric_names(self.store, run) if name.startswith("cluster_") and "." in name
-            ]
-            for (_, name), found in read_series(self.store, {(run, name): -1 for name in sorted(found_names)}).items():
+            names = [name for name in list_metric_names(self.store, run) if name.startswith("cluster_") and "." in name]
+            for (_, name), series in read_series(self.store, {(run, name): -1 for name in sorted(names)}).items():
                 base, _, number = name.partition(".")
-                label = f"cluster {number}" if alone else f"{group.label}, cluster {number}"
-                curves.setdefault(base, {})[label] = compute_band([found], places=400)
-        return [Panel(get_display_name(base), found, f"{base}.0") for base, found in sorted(curves.items())]
+                label = f"cluster {number}" if is_single else f"{group.label}, cluster {number}"
+                curves.setdefault(base, {})[label] = compute_band([series], places=400)
+        return [Panel(get_display_name(base), series, f"{base}.0") for base, series in sorted(curves.items())]
 
     @cached_property
     def setup(self) -> TextTable:
-        """The scenario settings of each group. Settings that differ between groups come first."""
-        leaves = [
+        """A table of the settings of each scenario in the report. Settings that differ between them come first."""
+        settings = [
             flatten_yaml(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.run_groups
         ]
-        keys = list(dict.fromkeys(key for one in leaves for key in one))
+        keys = list(dict.fromkeys(key for values in settings for key in values))
         shown = [key for key in keys if key.split(".")[0] not in NOT_COMPARED - {"engine", "evaluate"}]
-        kept = [key for key in shown if any(one.get(key, "null") != "null" for one in leaves)]
-        kept.sort(key=lambda key: len({one.get(key) for one in leaves}) == 1)
+        with_values = [key for key in shown if any(values.get(key, "null") != "null" for values in settings)]
+        with_values.sort(key=lambda key: len({values.get(key) for values in settings}) == 1)
         seeds = ("seeds", *(", ".join(map(str, sorted(group.by_seed))) for group in self.run_groups))
-        out = [("not counted", *(group.not_counted for group in self.run_groups))] if self.not_counted else []
-        rows = [(key, *(_truncate(one.get(key, "")) for one in leaves)) for key in kept[:60]]
-        return TextTable("Settings", ("", *(group.label for group in self.run_groups)), (seeds, *out, *rows))
+        excluded = [("not counted", *(group.not_counted for group in self.run_groups))] if self.not_counted else []
+        rows = [(key, *(_truncate(values.get(key, "")) for values in settings)) for key in with_values[:60]]
+        return TextTable("Settings", ("", *(group.label for group in self.run_groups)), (seeds, *excluded, *rows))
 
     @property
     def not_counted(self) -> str:
-        """A description of the excluded runs by group. Empty if there are none, or if the report has one run."""
+        """A note on the failed, unfinished or repeated runs that the statistics omit. Empty for a single run."""
         return describe_excluded_runs(self.run_groups) if len(self.rows) > 1 else ""
 
     @cached_property
@@ -239,33 +243,33 @@ class Report:
                 for value in self.compute_final_values(metric)[0].values()
             ]
             return [TextTable("Results", ("", "last or mean value"), tuple(only))]
-        made = []
+        per_metric = []
         for metric, title in self.reported_metrics:
             values, differences = self.compute_final_values(metric), self.compute_differences(metric)
-            adjusted = adjust_by_holm([found.p_value for found in differences.values()])
+            adjusted = adjust_by_holm([difference.p_value for difference in differences.values()])
             rows = []
-            for place, (group, ours) in enumerate(zip(self.run_groups, values, strict=True)):
-                found = differences.get(group.label)
+            for index, (group, by_seed) in enumerate(zip(self.run_groups, values, strict=True)):
+                difference = differences.get(group.label)
                 cells = ("baseline", "", "", "")
-                if found is not None:
-                    test = format_number(found.p_value, ".2g"), format_number(adjusted[place - 1], ".2g")
-                    cells = (format_with_interval(found), str(found.count), *test)
+                if difference is not None:
+                    test = format_number(difference.p_value, ".2g"), format_number(adjusted[index - 1], ".2g")
+                    cells = (format_with_interval(difference), str(difference.count), *test)
                 rows.append(
-                    (group.label, format_with_interval(t_interval(list(ours.values()))), str(len(ours)), *cells)
+                    (group.label, format_with_interval(t_interval(list(by_seed.values()))), str(len(by_seed)), *cells)
                 )
-            when = "mean over rounds" if metric in PER_ROUND else "last evaluation"
+            period = "mean over rounds" if metric in PER_ROUND else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.run_groups[0].label}", "pairs", "p", "p (Holm)")
-            made.append(TextTable(f"{title} ({when}{describe_direction(metric)})", header, tuple(rows)))
-        return made + [curves.tabulate_values(self.run_groups[0].label) for curves in self.budgets]
+            per_metric.append(TextTable(f"{title} ({period}{describe_direction(metric)})", header, tuple(rows)))
+        return per_metric + [curves.tabulate_values(self.run_groups[0].label) for curves in self.budgets]
 
     @cached_property
     def provenance(self) -> TextTable:
-        """The runs, with the hashes that identify their inputs and results."""
+        """A table of all runs, with the hashes of their scenario, participation schedule and final parameters."""
         rows = []
         for row in sorted(self.rows, key=lambda row: row.started):
-            kept = [str(row.summary.get(key) or "")[:16] for key in ("schedule_hash", "params_sha256")]
-            about = (row.name[:60], str(row.seed), f"{row.status}, {row.round}/{row.rounds}", row.scenario_hash[:16])
-            rows.append((row.run, *about, *kept))
+            hashes = [str(row.summary.get(key) or "")[:16] for key in ("schedule_hash", "params_sha256")]
+            cells = (row.name[:60], str(row.seed), f"{row.status}, {row.round}/{row.rounds}", row.scenario_hash[:16])
+            rows.append((row.run, *cells, *hashes))
         header = ("run", "name", "seed", "state", "scenario hash", "schedule hash", "parameters (sha256)")
         return TextTable("Runs", header, tuple(rows))
 
@@ -276,28 +280,28 @@ class Report:
         return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
     def draw_participation(self, width: float = NARROW) -> bytes | None:
-        """Return a PNG of the participation in each group's first seed. Identical schedules are drawn once."""
-        drawn: list[tuple[str, dict[str, Any]]] = []
+        """Return a PNG heat map of participation by client and round, for each scenario's first seed, or None."""
+        grids: list[tuple[str, dict[str, Any]]] = []
         clients = {row.run: row.num_clients for row in self.rows}
         for group in self.run_groups:
             run = group.by_seed[min(group.by_seed)]
-            found = compute_block_rates(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
-            if found["share"] and found not in [other for _, other in drawn]:
-                drawn.append((group.label, found))
-        if not drawn:
+            grid = compute_block_rates(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
+            if grid["share"] and grid not in [other for _, other in grids]:
+                grids.append((group.label, grid))
+        if not grids:
             return None
-        alone = len(drawn) == 1
+        is_single = len(grids) == 1
         return draw_participation_heat_maps(
-            [("" if alone else label, found) for label, found in drawn[:PICTURED]], width
+            [("" if is_single else label, grid) for label, grid in grids[:PICTURED]], width
         )
 
     def draw_clusters(self, width: float = NARROW) -> bytes | None:
-        """Return a PNG of the cluster assignments in each group's first seed, or None if no run has clusters."""
+        """Return a PNG of each client's cluster by round, for each scenario's first seed, or None without clusters."""
         runs = {group.label: group.by_seed[min(group.by_seed)] for group in self.run_groups}
         drawn = [
-            (label, found)
+            (label, assignments)
             for label, run in runs.items()
-            if (found := read_cluster_assignments(self.store, run)) is not None
+            if (assignments := read_cluster_assignments(self.store, run)) is not None
         ]
         return draw_clusters(drawn[:PICTURED], width) if drawn else None
 
@@ -312,8 +316,8 @@ class Report:
             if picture is not None:
                 source = base64.b64encode(picture).decode("ascii")
                 image = f'<img alt="{description}" src="data:image/png;base64,{source}">'
-                about = f'class="wide" tabindex="0" role="region" aria-label="{title}"'
-                sections.append(PageSection(title, f"<div {about}>{image}</div>"))
+                attributes = f'class="wide" tabindex="0" role="region" aria-label="{title}"'
+                sections.append(PageSection(title, f"<div {attributes}>{image}</div>"))
         text = f"<pre>{escape(first.runs[0].scenario)}</pre>"
         sections += [
             PageSection.from_table(table, folded=True) for table in (self.setup, self.provenance, self.versions)
@@ -324,30 +328,32 @@ class Report:
         return page(self.title, self.panels, sections)
 
     def to_vector_figure(self, kind: Literal["pdf", "svg"]) -> bytes:
-        """Return the curves and paired differences as a vector figure for a paper."""
+        """Return the report's metric curves and differences to the baseline as a PDF or SVG figure for a paper."""
         if not self.panels:
-            raise ScenarioError("these runs have no metrics to plot")
+            raise ScenarioError("the selected runs have no metrics to plot yet; wait for their first evaluation")
         return render_vector_figure(escape_control_characters(self.title), self.panels, kind)
 
     def to_png(self) -> bytes:
         """Return the report as one PNG with the curves, participation, tables and provenance."""
         pictures = [draw(escape_control_characters(self.title), self.panels)] if self.panels else []
         width = _read_png_width(pictures[0]) if pictures else NARROW
-        others = [one for one in (self.draw_participation(width), self.draw_clusters(width)) if one is not None]
+        others = [
+            picture for picture in (self.draw_participation(width), self.draw_clusters(width)) if picture is not None
+        ]
         right = [*self.tables, self.provenance] if width > NARROW else [self.provenance]
         left = [self.setup] if width > NARROW else [self.setup, *self.tables]
         return _stack_pictures([*pictures, *others, _draw_tables(left, right, width)])
 
 
 def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
-    """Return the report on the runs in `rows`, which must not be empty. The default title is their common name."""
+    """Return a report on the given runs from the results database. The default title is their common name."""
     if not rows:
         raise ScenarioError("a report needs at least one run")
     return Report(store, tuple(rows), title or find_common_name(row.name for row in rows) or f"{len(rows)} runs")
 
 
-def _truncate(text: str, most: int = 48) -> str:
-    return text if len(text) <= most else text[: most - 1] + "…"
+def _truncate(text: str, max_length: int = 48) -> str:
+    return text if len(text) <= max_length else text[: max_length - 1] + "…"
 
 
 def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
@@ -358,10 +364,10 @@ def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: f
     height = LINE * max(map(len, columns)) + 0.2
     figure = create_figure(width, height)
     for column, lines in enumerate(columns):
-        for place, (text, bold) in enumerate(lines):
+        for row, (text, bold) in enumerate(lines):
             figure.text(
                 (0.2 + SECOND * column * width) / width,
-                1 - (0.15 + LINE * place) / height,
+                1 - (0.15 + LINE * row) / height,
                 text,
                 parse_math=False,
                 ha="left",
@@ -376,16 +382,16 @@ def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: f
 LINE, LETTER = 0.19, 0.066
 """The line height and the character width of a table, in inches."""
 SECOND = 0.44
-"""The start of the second column, as a fraction of the width."""
+"""Where the second column of tables starts in a PNG report, as a fraction of its width."""
 
 
 def _list_table_lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
-    """Return the lines of tables, each with whether it is a title."""
-    found: list[tuple[str, bool]] = []
+    """Return the text lines of several tables as (line, whether the line is a table's title) pairs."""
+    lines: list[tuple[str, bool]] = []
     for table in tables:
         title, *rest = table.as_text().splitlines()
-        found += [(title, True), *((_truncate(line, 140), False) for line in rest), ("", False)]
-    return found
+        lines += [(title, True), *((_truncate(line, 140), False) for line in rest), ("", False)]
+    return lines
 
 
 def _read_png_width(picture: bytes) -> float:

@@ -1,4 +1,4 @@
-"""The distribution of staleness under a buffered server, from the percentiles in the runs' summaries."""
+"""Plot how stale the client updates of asynchronous runs were, from the percentiles in their summary.json."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ KEY = "staleness"
 
 
 def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[Panel]:
-    """Return a panel of cumulative distributions, given the runs' summaries by label. Synchronous runs are left out."""
+    """Return a plot of the cumulative distribution of staleness per strategy. It omits synchronous runs."""
     curves = {}
     for label, runs in summaries.items():
         percentiles = [np.array(run[KEY]["percentiles"]) for run in runs if KEY in run]
         if percentiles:
             steps = np.unique(np.concatenate(percentiles))
-            shares = [(steps, np.searchsorted(one[1:], steps, side="right") / 100) for one in percentiles]
+            shares = [(steps, np.searchsorted(values[1:], steps, side="right") / 100) for values in percentiles]
             curves[label] = compute_band(shares).clip_to_range(0.0, 1.0)
     return [Panel("share of updates with at most this staleness", curves, "share", over=KEY)] if curves else []

@@ -20,7 +20,7 @@ class TextTable:
     rows: tuple[tuple[str, ...], ...]
 
     def as_text(self) -> str:
-        """Return aligned lines for a terminal."""
+        """Return the table as plain text with aligned columns, for a terminal."""
         widths = [max(len(row[k]) for row in (self.header, *self.rows)) for k in range(len(self.header))]
 
         def line(row: Sequence[str]) -> str:
@@ -30,7 +30,7 @@ class TextTable:
         return "\n".join([self.title, line(self.header), *map(line, self.rows)])
 
     def as_html(self) -> str:
-        """Return an HTML table; every cell is escaped."""
+        """Return the table as HTML. The text of every cell is escaped."""
         head = "".join(f"<th scope='col'>{escape(cell)}</th>" for cell in self.header)
         body = "".join("<tr>" + "".join(f"<td>{escape(cell)}</td>" for cell in row) + "</tr>" for row in self.rows)
         return f"<table><caption>{escape(self.title)}</caption><tr>{head}</tr>{body}</table>"
@@ -73,8 +73,8 @@ def describe_final_values(last: int, averaged: int) -> str:
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def format_with_interval(found: ConfidenceInterval) -> str:
-    """Format a mean and the half-width of its interval.
+def format_with_interval(interval: ConfidenceInterval) -> str:
+    """Format a mean and its confidence interval as "mean ± half-width".
 
     >>> nan = float("nan")
     >>> format_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
@@ -82,16 +82,20 @@ def format_with_interval(found: ConfidenceInterval) -> str:
     >>> format_with_interval(ConfidenceInterval(0.5, nan, nan, 1))
     '0.5'
     """
-    if not isfinite(found.mean):
+    if not isfinite(interval.mean):
         return "–"
-    return f"{found.mean:.4g} ± {found.half_width:.2g}" if isfinite(found.half_width) else f"{found.mean:.4g}"
+    return (
+        f"{interval.mean:.4g} ± {interval.half_width:.2g}" if isfinite(interval.half_width) else f"{interval.mean:.4g}"
+    )
 
 
-def format_difference(found: PairedDifference, form: str = ".3g") -> str:
-    """Format a mean difference with its confidence interval."""
-    if not isfinite(found.mean):
+def format_difference(difference: PairedDifference, form: str = ".3g") -> str:
+    """Format a mean difference and its confidence interval as "+mean [low, high]"."""
+    if not isfinite(difference.mean):
         return "–"
-    if not isfinite(found.low):
-        return f"{found.mean:+{form}}"
-    middle = 0.0 if abs(found.mean) < 1e-9 * found.half_width else found.mean  # Show a rounding error as zero.
-    return f"{middle:+{form}} [{found.low:+{form}}, {found.high:+{form}}]"
+    if not isfinite(difference.low):
+        return f"{difference.mean:+{form}}"
+    middle = (
+        0.0 if abs(difference.mean) < 1e-9 * difference.half_width else difference.mean
+    )  # Show a rounding error as zero.
+    return f"{middle:+{form}} [{difference.low:+{form}}, {difference.high:+{form}}]"

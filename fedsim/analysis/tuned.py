@@ -30,7 +30,7 @@ CSV = "tuning.csv"
 
 @dataclass(frozen=True)
 class TuningResult:
-    """One grid point: a method, its settings by dotted key, and the result of each seed (NaN if unfinished)."""
+    """The result of one combination of hyperparameters for one method: a score per seed, NaN if the run failed."""
 
     label: str
     values: Mapping[str, Any]
@@ -38,23 +38,23 @@ class TuningResult:
 
     @property
     def settings_text(self) -> str:
-        """The values as text: `client.lr=0.1, strategy.beta=0.5`."""
+        """The hyperparameter values as text, such as `client.lr=0.1, strategy.beta=0.5`."""
         return format_settings(self.values)
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """The grid search that preceded a comparison.
+    """The results of the grid search that chose each method's hyperparameters before a comparison.
 
     Attributes
     ----------
     metric : the metric that was optimized.
-    share : the fraction of the training data held out for validation. None if the exact objective is known.
+    validation_fraction : the fraction of the training data that was held out. None if the exact objective is known.
     axes : the candidate values of each tuned key.
     seeds : the seeds of the tuning runs. The comparison uses different ones.
-    tried : all grid points, method by method, in grid order.
-    kept : by (method, key), the reason why the key was not tuned for that method.
-    last, averaged : the requested and the actual number of final evaluations that a result averages.
+    grid_points : the result of every combination of values, method by method.
+    skip_reasons : by (method, key), the reason why the key was not tuned for that method.
+    last, num_averaged : the requested and the actual number of final evaluations that a result averages.
     """
 
     metric: str
@@ -68,34 +68,34 @@ class Tuning:
 
     @cached_property
     def best_by_method(self) -> dict[str, TuningResult]:
-        """The best grid point of each tuned method, by label."""
-        found: dict[str, TuningResult] = {}
-        for one in self.tried:
-            if one.label not in found or self._get_score(one) > self._get_score(found[one.label]):
-                found[one.label] = one
-        return found
+        """The best combination of hyperparameters for each tuned method, by the method's label."""
+        best: dict[str, TuningResult] = {}
+        for point in self.tried:
+            if point.label not in best or self._get_score(point) > self._get_score(best[point.label]):
+                best[point.label] = point
+        return best
 
-    def _get_score(self, one: TuningResult) -> float:
-        mean = sum(one.results) / len(one.results)
+    def _get_score(self, point: TuningResult) -> float:
+        mean = sum(point.results) / len(point.results)
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
-    def find_keys_at_edge(self, one: TuningResult) -> tuple[str, ...]:
-        """Return the keys for which a grid point has the smallest or largest value tried. A wider grid may help."""
+    def find_keys_at_edge(self, point: TuningResult) -> tuple[str, ...]:
+        """Return the hyperparameters whose value in `point` is the smallest or largest tried. A wider grid may help."""
         return tuple(
             key
-            for key, value in one.values.items()
+            for key, value in point.values.items()
             if len(self.axes[key]) > 1
             and all(isinstance(other, int | float) and not isinstance(other, bool) for other in self.axes[key])
             and value in (min(self.axes[key]), max(self.axes[key]))
         )
 
-    def describe_point(self, one: TuningResult) -> str:
-        """Return a grid point's note in the table: whether it was picked, and whether it lies at the grid's edge."""
-        if self.best_by_method[one.label] is not one:
+    def describe_point(self, point: TuningResult) -> str:
+        """Return a note on a hyperparameter combination: whether it was picked, and if it lies at the grid's edge."""
+        if self.best_by_method[point.label] is not point:
             return ""
-        if self._get_score(one) == float("-inf"):
+        if self._get_score(point) == float("-inf"):
             return "picked, although every setting had an unfinished run"
-        edges = self.find_keys_at_edge(one)
+        edges = self.find_keys_at_edge(point)
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
@@ -106,24 +106,26 @@ class Tuning:
 
     @property
     def summary_lines(self) -> list[str]:
-        """One line for each method's picked setting, and one for each key that was not tuned."""
-        found = []
-        for label, one in self.best_by_method.items():
-            more = self.describe_point(one).removeprefix("picked").lstrip(";, ")
-            found.append(f"picked for {label}: {one.settings_text}" + (f" ({more})" if more else ""))
-        return [*found, *(f"{key} not tuned for {label}: {why}" for (label, key), why in self.kept.items())]
+        """Lines of text that give the hyperparameters picked for each method, and the keys that were not tuned."""
+        lines = []
+        for label, point in self.best_by_method.items():
+            remark = self.describe_point(point).removeprefix("picked").lstrip(";, ")
+            lines.append(f"picked for {label}: {point.settings_text}" + (f" ({remark})" if remark else ""))
+        return [*lines, *(f"{key} not tuned for {label}: {reason}" for (label, key), reason in self.kept.items())]
 
     def as_table(self) -> TextTable:
-        """Return a table with one row per grid point."""
+        """Return a table with the validation score of every combination of hyperparameters that was tried."""
         keys = list(self.axes)
         rows = [
             (
-                one.label,
-                *(format_axis_value(one.values[key]) if key in one.values else "" for key in keys),
-                format_with_interval(t_interval(list(one.results))) if self._get_score(one) > float("-inf") else "–",
-                self.describe_point(one),
+                point.label,
+                *(format_axis_value(point.values[key]) if key in point.values else "" for key in keys),
+                format_with_interval(t_interval(list(point.results)))
+                if self._get_score(point) > float("-inf")
+                else "–",
+                self.describe_point(point),
             )
-            for one in self.tried
+            for point in self.tried
         ]
         others = dict.fromkeys(label for label, _ in self.kept if label not in self.best_by_method)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
@@ -133,37 +135,37 @@ class Tuning:
 
     @property
     def frame(self) -> pd.DataFrame:
-        """A frame with one row per tuning run: strategy, settings, seed, result, and whether the point was picked."""
+        """A DataFrame with one row per tuning run: strategy, settings, seed, score, and whether it was picked."""
         import pandas as pd
 
         return pd.DataFrame(
             {
-                "strategy": one.label,
-                **{key: _convert_to_cell(one.values.get(key)) for key in self.axes},
+                "strategy": point.label,
+                **{key: _convert_to_cell(point.values.get(key)) for key in self.axes},
                 "seed": seed,
                 "metric": self.metric,
                 "value": value,
-                "picked": self.best_by_method[one.label] is one,
-                "edge": self.best_by_method[one.label] is one and bool(self.find_keys_at_edge(one)),
+                "picked": self.best_by_method[point.label] is point,
+                "edge": self.best_by_method[point.label] is point and bool(self.find_keys_at_edge(point)),
             }
-            for one in self.tried
-            for seed, value in zip(self.seeds, one.results, strict=True)
+            for point in self.tried
+            for seed, value in zip(self.seeds, point.results, strict=True)
         )
 
     def as_json(self) -> dict[str, Any]:
-        """Return the `tuning` entry of comparison.json."""
+        """Return the results of hyperparameter tuning as a dict for comparison.json."""
         cells = [
             {
-                "label": one.label,
-                "values": dict(one.values),
-                "results": one.results,
-                "picked": self.best_by_method[one.label] is one,
-                "edges": self.find_keys_at_edge(one),
+                "label": point.label,
+                "values": dict(point.values),
+                "results": point.results,
+                "picked": self.best_by_method[point.label] is point,
+                "edges": self.find_keys_at_edge(point),
             }
-            for one in self.tried
+            for point in self.tried
         ]
-        kept = [{"label": label, "key": key, "why": why} for (label, key), why in self.kept.items()]
-        return {"metric": self.metric, "validation": self.share, "seeds": self.seeds, "tried": cells, "kept": kept}
+        skipped = [{"label": label, "key": key, "why": reason} for (label, key), reason in self.kept.items()]
+        return {"metric": self.metric, "validation": self.share, "seeds": self.seeds, "tried": cells, "kept": skipped}
 
 
 def _convert_to_cell(value: Any) -> Any:

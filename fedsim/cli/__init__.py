@@ -1,8 +1,7 @@
 """The `fedsim` command line, with one file per command.
 
 A command is a plain function with Typer annotations. Its module is imported only when the command is called, and it
-imports heavy packages inside the function. `fedsim --help` and `fedsim validate` therefore load neither PyTorch nor
-Ray.
+imports heavy packages inside the function. So `fedsim --help` and `fedsim validate` load neither PyTorch nor Ray.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "check": ("fedsim.cli.study.check:check", "Run conformance checks on a strategy or another plugin."),
     "compare": ("fedsim.cli.study.compare:compare", "Compare strategies, with paired tests over seeds."),
     "sweep": ("fedsim.cli.study.sweep:sweep", "Run a grid or a hyperparameter search from `sweep:`."),
-    "phase": ("fedsim.cli.study.phase:phase", "Map the strategy with the lowest error over two settings."),
+    "phase": ("fedsim.cli.study.phase:phase", "Show which strategy is best across a grid of two settings."),
     "reproduce": ("fedsim.cli.study.reproduce:reproduce", "Reproduce a paper's experiment and test its claims."),
     "plan": ("fedsim.cli.study.plan:plan", "Estimate a run's cohort sizes, memory and time."),
     "data": ("fedsim.cli.scenario.data:data", "Show how the data is partitioned over the clients."),
@@ -59,8 +58,8 @@ WRITE_FAILURES = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
 """The error numbers with which writing to stdout fails on a full or faulty disk."""
 
 
-def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
-    if wanted:
+def _print_version(ctx: click.Context, _: click.Parameter, is_requested: bool) -> None:
+    if is_requested:
         from importlib.metadata import version
 
         click.echo(f"fedsim {version('fedsim-lab')}")

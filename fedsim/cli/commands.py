@@ -21,14 +21,14 @@ Table = Mapping[str, tuple[str, str]]
 
 
 class LazyCommandGroup(click.Group):
-    """A command group defined by a table of name -> (`module:function`, help summary)."""
+    """A Click command group that imports a command only when needed, given a table of `module:function` names."""
 
     def __init__(self, table: Table, **options: Any) -> None:
         super().__init__(**options)
         self.table = table
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names in the order of the table."""
+        """Return the names of all commands, in the order in which `fedsim --help` lists them."""
         return list(self.table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -112,6 +112,8 @@ def _build_command(name: str, function: Callable[..., Any]) -> click.Command:
     assert isinstance(command, _PlainCommand)
     command.examples = examples.splitlines()
     annotations = get_annotations(function, eval_str=True)
-    marks = {key: [m for m in get_args(hint)[1:] if isinstance(m, ArgumentInfo)] for key, hint in annotations.items()}
-    command.argument_help = {key: found[0].help or "" for key, found in marks.items() if found}
+    argument_infos = {
+        key: [m for m in get_args(hint)[1:] if isinstance(m, ArgumentInfo)] for key, hint in annotations.items()
+    }
+    command.argument_help = {key: infos[0].help or "" for key, infos in argument_infos.items() if infos}
     return command

@@ -16,11 +16,11 @@ from fedsim.core import DiskError
 SHELLS = ("bash", "zsh", "fish", "powershell", "pwsh")
 VARIABLE = "_FEDSIM_COMPLETE"
 """The environment variable through which a shell script requests completions."""
-_THIS = "current"
+_CURRENT_SHELL = "current"
 
 
 def options() -> list[click.Option]:
-    """Return the two completion options. Each takes a shell name, and uses the current shell by default."""
+    """Return the Click options `--install-completion` and `--show-completion`, which take an optional shell name."""
     return [
         _build_option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
         _build_option("--show-completion", "Print the completion script."),
@@ -29,21 +29,21 @@ def options() -> list[click.Option]:
 
 def answer_request(commands: click.Command) -> int | None:
     """Print the completions that a shell requested and return the exit code. Return None if there is no request."""
-    asked = os.environ.get(VARIABLE)
-    if not asked:
+    request = os.environ.get(VARIABLE)
+    if not request:
         return None
     from typer.completion import get_completion_inspect_parameters, shell_complete
 
     get_completion_inspect_parameters()  # Registers Typer's shell classes with Click.
-    return shell_complete(commands, {}, "fedsim", VARIABLE, asked)
+    return shell_complete(commands, {}, "fedsim", VARIABLE, request)
 
 
 def _build_option(name: str, text: str) -> click.Option:
     return click.Option(
         [name],
-        type=click.Choice([*SHELLS, _THIS]),
+        type=click.Choice([*SHELLS, _CURRENT_SHELL]),
         is_flag=False,
-        flag_value=_THIS,
+        flag_value=_CURRENT_SHELL,
         is_eager=True,
         expose_value=False,
         metavar="[SHELL]",
@@ -57,7 +57,7 @@ def _handle_option(ctx: click.Context, option: click.Parameter, shell: Any) -> N
         return
     from typer.completion import install_callback, show_callback
 
-    if shell == _THIS:
+    if shell == _CURRENT_SHELL:
         shell = _detect_shell(option.opts[0])
     callback = install_callback if option.opts[0] == "--install-completion" else show_callback
     try:

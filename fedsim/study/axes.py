@@ -28,7 +28,7 @@ EXAMPLE = "participation.probabilities.mean=0.05..0.9"
 
 
 def parse_grid(text: str) -> tuple[int, int]:
-    """Parse `--grid`: the number of values on each axis that is given as a range.
+    """Parse the `--grid` option of `fedsim phase`: the number of values to take from the x range and the y range.
 
     >>> parse_grid("8x6")
     (8, 6)
@@ -50,37 +50,37 @@ def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
     >>> parse_axis("--x", "client.local_steps=1..9", 3).values, parse_axis("--y", "client.lr=0.1,0.05", 8).values
     ((1, 5, 9), (0.1, 0.05))
     """
-    key, equals, given = (part.strip() for part in text.partition("="))
-    if not equals or not key or not given:
+    key, equals, values_text = (part.strip() for part in text.partition("="))
+    if not equals or not key or not values_text:
         raise ScenarioError(f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE}; got {format_value(text)}")
-    if ".." in given:
-        return _parse_range(option, key, given, count)
-    read = plain_text(f"[{given}]")
-    if not isinstance(read, list):
-        raise ScenarioError(f"{option} {text}: the values cannot be read; write them as in a scenario")
-    return _build_axis(option, key, read)
+    if ".." in values_text:
+        return _parse_range(option, key, values_text, count)
+    values = plain_text(f"[{values_text}]")
+    if not isinstance(values, list):
+        raise ScenarioError(f"{option} {text}: the values are not valid YAML; write a list such as KEY=0.1,0.5")
+    return _build_axis(option, key, values)
 
 
 def build_axis(option: str, given: str | Mapping[str, Any], count: int) -> PhaseAxis:
-    """Build an axis from command-line text or from a mapping {key: values}."""
+    """Build an axis of a phase map from text such as `client.lr=0.01..1`, or from a mapping {scenario key: values}."""
     if isinstance(given, str):
         return parse_axis(option, given, count)
     if len(given) != 1:
-        raise ScenarioError(f"{option}: give one key with its values, got {len(given)} keys")
+        raise ScenarioError(f"{option}: give exactly one scenario key with its values, got {len(given)} keys")
     ((key, values),) = given.items()
     if isinstance(values, str):
         return parse_axis(option, f"{key}={values}", count)
     if not isinstance(values, Iterable):
-        raise ScenarioError(f"{option} {key}: give several values, got {format_value(values)}")
+        raise ScenarioError(f"{option} {key}: give a list or a range of values, got {format_value(values)}")
     return _build_axis(option, key, [as_plain(value, key) for value in values])
 
 
 def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
     """Return an axis of `count` values in a range, rounded to three significant digits."""
-    found = re.fullmatch(r"(.+?)\.\.(.+?)(?::(log|linear))?", text)
-    ends = [plain_text(part) for part in found.groups()[:2]] if found else []
+    match = re.fullmatch(r"(.+?)\.\.(.+?)(?::(log|linear))?", text)
+    ends = [plain_text(part) for part in match.groups()[:2]] if match else []
     numbers = [end for end in ends if isinstance(end, int | float) and not isinstance(end, bool) and isfinite(end)]
-    if found is None or len(numbers) < 2:
+    if match is None or len(numbers) < 2:
         forms = "a..b, a..b:log or a..b:linear"
         raise ScenarioError(
             f"{option} {key}: write a range as {forms}, where a and b are numbers; got {format_value(text)}"
@@ -89,20 +89,22 @@ def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
     if first == last:
         raise ScenarioError(f"{option} {key}: the two ends of a range must differ, got {text}")
     positive = min(first, last) > 0
-    if found[3] == "log" and not positive:
+    if match[3] == "log" and not positive:
         raise ScenarioError(f"{option} {key}: a logarithmic range needs ends above 0, got {text}")
-    ratio = found[3] == "log" or (found[3] is None and positive and max(first, last) >= LOG_SPAN * min(first, last))
-    values = (np.geomspace if ratio else np.linspace)(first, last, count).tolist()
-    fine = [float(f"{value:.3g}") for value in values[:-1]] + [float(last)]  # the last value is not rounded
+    is_logarithmic = match[3] == "log" or (
+        match[3] is None and positive and max(first, last) >= LOG_SPAN * min(first, last)
+    )
+    values = (np.geomspace if is_logarithmic else np.linspace)(first, last, count).tolist()
+    fractional = [float(f"{value:.3g}") for value in values[:-1]] + [float(last)]  # The last value is not rounded.
     if isinstance(first, int) and isinstance(last, int):
         # Nearby values may round to the same integer, so remove duplicates.
-        whole = _build_axis(option, key, list(dict.fromkeys(round(value) for value in values)), ratio)
-        return replace(whole, finer=tuple(dict.fromkeys(fine)))
-    return _build_axis(option, key, fine, ratio)
+        integer_axis = _build_axis(option, key, list(dict.fromkeys(round(value) for value in values)), is_logarithmic)
+        return replace(integer_axis, finer=tuple(dict.fromkeys(fractional)))
+    return _build_axis(option, key, fractional, is_logarithmic)
 
 
 def refine_axis(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
-    """Use fractional values if the axis's key accepts them, even if the range was written with integers."""
+    """Return a phase map's axis with unrounded values if its range was written with integers but allows fractions."""
     between = next((value for value in axis.finer if not value.is_integer()), None)
     if between is None or not accepts_value(scenario, axis.key, between):
         return axis
@@ -118,7 +120,7 @@ def accepts_value(scenario: Scenario, key: str, value: float) -> bool:
     return True
 
 
-def _build_axis(option: str, key: str, values: list[Any], ratio: bool = False) -> PhaseAxis:
+def _build_axis(option: str, key: str, values: list[Any], is_logarithmic: bool = False) -> PhaseAxis:
     section = key.partition(".")[0]
     if section not in AXIS_SECTIONS:
         raise ScenarioError(
@@ -127,7 +129,7 @@ def _build_axis(option: str, key: str, values: list[Any], ratio: bool = False) -
         )
     if not 2 <= len(values) <= MAX_VALUES:
         raise ScenarioError(f"{option} {key}: give 2 to {MAX_VALUES} values, got {len(values)}")
-    twice = next((one for place, one in enumerate(values) if one in values[:place]), None)
-    if twice is not None:
-        raise ScenarioError(f"{option} {key}: {format_value(twice)} is listed twice")
-    return PhaseAxis(key, tuple(values), ratio)
+    duplicate = next((value for index, value in enumerate(values) if value in values[:index]), None)
+    if duplicate is not None:
+        raise ScenarioError(f"{option} {key}: {format_value(duplicate)} is listed twice; remove the duplicate")
+    return PhaseAxis(key, tuple(values), is_logarithmic)

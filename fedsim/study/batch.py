@@ -1,4 +1,4 @@
-"""Plan and execute the runs of a study. They share a Ray session and loaded data, and finished runs are reused."""
+"""Plan and execute the runs of a study (a comparison or sweep), and reuse the runs that have already finished."""
 
 from __future__ import annotations
 
@@ -61,14 +61,14 @@ GRACE_S = 30.0
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """One run of a study before it starts: its label, its scenario, and the hashes of its input files.
+    """One run of a comparison or sweep before it starts: its label, its scenario, and the hashes of its input files.
 
     A study runs many runs at once, so each trains in the study's worker process if the scenario allows it:
 
     - with `engine.kind: auto`;
     - on a GPU of this machine, unless the scenario sets the hosts or their share of a GPU. The worker is then the host
       of all its runs, and starts CUDA and uploads the data only once;
-    - on the `cluster` at an address, unless the scenario sets the hosts or their resources.
+    - on the Ray cluster at `cluster_address`, unless the scenario sets the hosts or their resources.
     """
 
     words: str
@@ -88,13 +88,13 @@ class PlannedRun:
         object.__setattr__(self, "scenario", replace(self.scenario, engine=engine))
 
     @classmethod
-    def from_scenario(cls, words: str, scenario: Scenario) -> PlannedRun:
-        """Plan a run and hash its input files, so that later changes to them are detected."""
-        return cls(words, scenario, read_inputs(scenario))
+    def from_scenario(cls, label: str, scenario: Scenario) -> PlannedRun:
+        """Return the plan for one run of a scenario, with hashes of its input files to detect later changes."""
+        return cls(label, scenario, read_inputs(scenario))
 
 
 def _takes_any_local_gpu(engine: Processes | Ray) -> bool:
-    """Return whether a run needs a local GPU and lets fedsim choose its hosts."""
+    """Return whether a run needs a GPU of this machine and does not specify its worker processes or resources."""
     if isinstance(engine, Ray) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
     ):
@@ -114,15 +114,15 @@ def local_device(engine: Engine) -> str:
 
 @dataclass(frozen=True)
 class RunJob:
-    """A run to execute.
+    """One run of a comparison or sweep that is ready to execute, with its output folder.
 
     Attributes
     ----------
     scenario, folder : the run's settings and output folder.
     inputs : the hashes of its input files at planning time.
-    anew : whether to start from round 1 even if the folder has a checkpoint.
-    cluster : the address of the Ray cluster to run on, if any.
-    bound_for : the folder's final path, if the results will be copied to another machine.
+    overwrite : whether to start from round 1 even if the folder has a checkpoint.
+    cluster_address : the address of the Ray cluster to run on, if any.
+    final_folder : the folder's final path, if the results will be copied to another machine.
     """
 
     scenario: Scenario
@@ -134,12 +134,12 @@ class RunJob:
 
 
 Numbered = dict[int, RunJob]
-"""Jobs keyed by their index in the study."""
+"""The runs to execute, by their index in the comparison or sweep."""
 Done = Callable[[int, RunResult], None]
 
 
 def summary_in(folder: Path) -> dict[str, Any]:
-    """Return the summary in a run folder, or an empty dict if it is missing or unreadable."""
+    """Return the content of a run folder's summary.json, or an empty dict if the file is missing or unreadable."""
     try:
         return read_summary(folder)
     except ValueError:
@@ -147,7 +147,7 @@ def summary_in(folder: Path) -> dict[str, Any]:
 
 
 def run_key(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
-    """Return the short hash at the end of a run folder's name. New scenario keys at their defaults do not change it."""
+    """Return the short hash of a run's settings that ends its folder's name. Keys added later count only if set."""
     settings = plain_value(scenario, later=False)
     return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
 
@@ -158,20 +158,21 @@ def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedIn
     >>> hash_scenario_sections({"name": "a", "seed": 1}) == hash_scenario_sections({"name": "b", "seed": 1})
     True
     """
-    kept = {key: value for key, value in mapping.items() if key not in NOT_IN_KEY}
-    by_content(kept, inputs)
-    return sha256(json.dumps(kept, sort_keys=True).encode()).hexdigest()[:8]
+    sections = {key: value for key, value in mapping.items() if key not in NOT_IN_KEY}
+    by_content(sections, inputs)
+    return sha256(json.dumps(sections, sort_keys=True).encode()).hexdigest()[:8]
 
 
 def lock_study_folder(
     out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, first: Sequence[PlannedRun] | None = None
 ) -> AbstractContextManager[Path]:
-    """Lock the folder of a study, as `open_study_folder` does. The default is `runs/<prefix>-<hash of the plan>`.
+    """Create or reopen the output folder of a comparison or sweep, and lock it against other processes.
 
-    Input files count by name here, so a study stays in its folder when its data changes. A study that an earlier
-    release ran stays in its folder, too. If the study adds runs as it goes, `first` lists the runs it starts with.
+    The default folder is `runs/<prefix>-<hash of the plan>`. The hash uses the names of input files and not their
+    content, so the folder stays the same when the data changes. The folder of an earlier release is reused, too.
+    If the study adds runs as it goes, `initial_runs` lists the runs that it starts with.
     """
-    keys = " ".join(run_key(one.scenario) for one in plan)
+    keys = " ".join(run_key(planned.scenario) for planned in plan)
     name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
     if out is None and not Path("runs", name).exists():
         candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
@@ -180,26 +181,26 @@ def lock_study_folder(
 
 
 def run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
-    """Return the folder of each run: its label and its key, so that a changed run goes to another folder.
+    """Return the output folder of each planned run, named after the run's label and a hash of its settings.
 
-    A run that an earlier release stored under another key keeps its folder.
+    A run that an earlier release stored under another hash keeps its folder.
     """
-    found: list[Path] = []
-    for one in plan:
-        name = f"{slug(one.words)}-{run_key(one.scenario, one.inputs)}"
+    folders: list[Path] = []
+    for run in plan:
+        name = f"{slug(run.words)}-{run_key(run.scenario, run.inputs)}"
         number = 2
         path = parent / name
-        while path in found:
+        while path in folders:
             path, number = parent / f"{name}-{number}", number + 1
-        found.append(path)
-    missing = [place for place, path in enumerate(found) if not path.exists()]
-    unclaimed = [one for one in list_stored_runs(parent) if one.is_old and one.folder not in found] if missing else []
-    for place in missing:
-        same = (one for one in sort_by_matching_label(unclaimed, plan[place]) if one.can_be_reused(plan[place]))
+        folders.append(path)
+    missing = [index for index, path in enumerate(folders) if not path.exists()]
+    unclaimed = [run for run in list_stored_runs(parent) if run.is_old and run.folder not in folders] if missing else []
+    for index in missing:
+        same = (run for run in sort_by_matching_label(unclaimed, plan[index]) if run.can_be_reused(plan[index]))
         if (stored := next(same, None)) is not None:
-            found[place] = stored.folder
+            folders[index] = stored.folder
             unclaimed.remove(stored)
-    return found
+    return folders
 
 
 def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
@@ -207,7 +208,7 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
 
     Raises
     ------
-    InputsChangedError : the run in `folder` used other frozen weights than the model loads now.
+    InputsChangedError : the model's frozen weights have changed since the run in `folder`.
     NewerFormatError : a newer fedsim wrote the folder.
     """
     frozen = None
@@ -217,14 +218,14 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
         _check_frozen_weights(folder, frozen, planned)
     try:
         summary = read_summary(folder)
-    except ValueError:  # not JSON, so fedsim did not write it
+    except ValueError:  # The file is not JSON, so fedsim did not write it.
         return None
     status = summary.get("status")
     # A run that met its stopping condition is complete, even with fewer rounds.
-    whole = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
+    is_complete = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
     current, *by_name = known_hashes(planned.scenario, planned.inputs)
-    same = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
-    if status in GOOD and whole and same and used_same_objects(summary.get("run"), planned.scenario):
+    has_same_hash = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
+    if status in GOOD and is_complete and has_same_hash and used_same_objects(summary.get("run"), planned.scenario):
         return RunResult(folder, str(status), summary, recognised=True)
     return None
 
@@ -246,9 +247,9 @@ def split_finished_runs(
     return finished, jobs
 
 
-def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: PlannedRun) -> None:
+def _check_frozen_weights(folder: Path, stored: FrozenWeights, planned: PlannedRun) -> None:
     """Build the model of a planned run, and compare its frozen weights with those of the stored run."""
-    # Imported here, because a study of other models does not load torch in this process.
+    # Imported here, because only models with frozen weights need PyTorch in this process.
     from fedsim.engine.experiment import build
     from fedsim.engine.run.frozen_weights import check_frozen_weights
 
@@ -258,24 +259,24 @@ def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: PlannedR
     except FedsimError as error:  # The files may exist only on the cluster.
         log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
         return
-    for line in check_frozen_weights(folder, before, experiment, "use another --out, or --overwrite"):
+    for line in check_frozen_weights(folder, stored, experiment, "use another --out, or --overwrite"):
         log.warning("%s: %s", folder, line)
 
 
 def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
-    """Return for each run why the latest stored run with the same settings cannot be reused, or an empty string."""
+    """Return, for each planned run, why an earlier run with the same settings cannot be reused, or an empty string."""
     if not any(
-        one.inputs or list_unhashable_objects(one.scenario) or corrected_results(one.scenario, 1) for one in plan
+        run.inputs or list_unhashable_objects(run.scenario) or corrected_results(run.scenario, 1) for run in plan
     ):
         return [""] * len(plan)
     stored = list_stored_runs(parent)[::-1]
 
     def previous(planned: PlannedRun) -> FolderNote | None:
         # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
-        same = (one for one in stored if one.has_label(planned))
-        return next((one.note for one in same if one.note.inputs is None or one.has_settings(planned)), None)
+        same = (run for run in stored if run.has_label(planned))
+        return next((run.note for run in same if run.note.inputs is None or run.has_settings(planned)), None)
 
-    return [_rerun_reason(previous(one), one) for one in plan]
+    return [_rerun_reason(previous(run), run) for run in plan]
 
 
 def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
@@ -292,7 +293,7 @@ def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
 
 @contextmanager
 def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
-    """Create or reopen a study's folder, and lock it.
+    """Create or reopen the output folder of a comparison or sweep, and lock it for the duration of a `with` block.
 
     Raises
     ------
@@ -301,7 +302,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     """
     path = Path("runs") / default if out is None else check_path(place_of(out), "--out")
     if path.exists() and not path.is_dir():
-        raise ScenarioError(f"--out {path}: is a file, not a folder")
+        raise ScenarioError(f"--out {path}: is a file, not a folder; choose another path")
     if path.is_dir():
         if (path / SCENARIO).exists():
             raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
@@ -313,19 +314,19 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
             raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
-    held = RunFolder(path)
+    lock = RunFolder(path)
     try:
-        wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # workers of a study that was just killed may still save
+        wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # Workers of a killed study may still be saving.
         clean_up_study(path)
         atomic_write(path / STUDY_NOTE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with keeping_session_open():
             yield path
     finally:
-        held.release()
+        lock.release()
 
 
 def clean_up_study(path: Path) -> None:
-    """Remove a killed study's temporary files, and flush its runs' spooled events to the database."""
+    """Remove the temporary files of a killed comparison or sweep, and write its buffered metrics to the database."""
     remove_temporaries(path)
     for spool in path.glob(f"*/{SPOOL}"):
         # Imported here, so that the database libraries load only if there are events to flush.
@@ -356,20 +357,27 @@ class SequentialRunner:
 
     def load_data(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> ClientData:
         """Return a scenario's data, reusing the previous run's if it is the same."""
-        files = [one for one in inputs if one.key[0] == "data"]
-        wanted = (scenario.data, scenario.expected_targets, scenario.validation, scenario.seed, scenario.folder, files)
-        if self._data is None or self._data[0] != wanted:
-            self._data = None  # free the old data first
+        files = [file for file in inputs if file.key[0] == "data"]
+        cache_key = (
+            scenario.data,
+            scenario.expected_targets,
+            scenario.validation,
+            scenario.seed,
+            scenario.folder,
+            files,
+        )
+        if self._data is None or self._data[0] != cache_key:
+            self._data = None  # Free the old data first.
             require_unchanged(files, since="since this run was planned")
             loaded = scenario.load_data()
-            require_unchanged(files)  # check that the files did not change during loading
-            self._data = (wanted, loaded)
+            require_unchanged(files)  # The files may have changed during loading.
+            self._data = (cache_key, loaded)
         return self._data[1]
 
     def run(
         self, scenario: Scenario, folder: Path, *, anew: bool = False, inputs: Sequence[HashedInput] | None = None
     ) -> RunResult:
-        """Run a scenario in a folder. An interrupted run there is resumed, unless `anew` is set.
+        """Run a scenario in a folder. An interrupted run there is resumed, unless `overwrite` is set.
 
         A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
         the file hashes from planning time. The run fails if a file has changed since.
@@ -377,7 +385,7 @@ class SequentialRunner:
         return run_to_end(self.run_suspendable(scenario, folder, anew=anew, inputs=inputs))
 
     def run_job(self, job: RunJob) -> Suspendable[RunResult]:
-        """Run a job. An internal error becomes a failed result, and its traceback is printed to stderr."""
+        """Execute one run as a generator that pauses each round. An internal error is printed and fails the run."""
         try:
             return (
                 yield from self.run_suspendable(
@@ -386,8 +394,8 @@ class SequentialRunner:
             )
         except Exception as error:
             traceback.print_exc()
-            why = f"{type(error).__name__}: {error}"
-            return RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, why)
+            message = f"{type(error).__name__}: {error}"
+            return RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, message)
 
     def run_suspendable(
         self,
@@ -398,13 +406,13 @@ class SequentialRunner:
         inputs: Sequence[HashedInput] | None = None,
         bound_for: Path | None = None,
     ) -> Suspendable[RunResult]:
-        """Run a scenario like `run`, but yield while waiting for each round's replies, so that runs can be batched."""
+        """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
         try:
-            held = read_inputs(scenario) if inputs is None else inputs
-            run = yield from self._run(scenario, folder, anew, held, bound_for)
+            hashed_inputs = read_inputs(scenario) if inputs is None else inputs
+            run = yield from self._run(scenario, folder, anew, hashed_inputs, bound_for)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
-                self._close_session()  # the next run opens a new session
+                self._close_session()  # The next run opens a new session.
             summary = read_summary(folder)
             status = "diverged" if isinstance(error, NonFiniteError) else "failed"
             return RunResult(folder, status, summary, error.exit_code, str(error))
@@ -413,7 +421,12 @@ class SequentialRunner:
         return RunResult(folder, run.status, run.summary, code, error_text)
 
     def _run(
-        self, scenario: Scenario, folder: Path, anew: bool, inputs: Sequence[HashedInput], bound_for: Path | None
+        self,
+        scenario: Scenario,
+        folder: Path,
+        overwrite: bool,
+        inputs: Sequence[HashedInput],
+        final_folder: Path | None,
     ) -> Suspendable[Run]:
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
@@ -422,26 +435,26 @@ class SequentialRunner:
             "signals": self._signals,
             "data": data,
             "ray": self._get_ray_session(scenario),
-            "bound_for": bound_for,
+            "bound_for": final_folder,
         }
-        there = (folder / SCENARIO).exists()
-        if there and not anew and _used_same_objects(folder, scenario):
+        exists = (folder / SCENARIO).exists()
+        if exists and not overwrite and _used_same_objects(folder, scenario):
             try:
                 with ExitStack() as stack:
                     # Python objects are resolved only while the scenario is being read.
                     with providing_objects(list_python_objects(scenario)):
-                        found = stack.enter_context(open_existing_run(folder, **common))
-                    if isinstance(found, Run):
-                        return found
-                    return Run.of(found, (yield from found.run_suspendable()))
+                        existing = stack.enter_context(open_existing_run(folder, **common))
+                    if isinstance(existing, Run):
+                        return existing
+                    return Run.of(existing, (yield from existing.run_suspendable()))
             except NewerFormatError:
                 raise
             except (NoCheckpointError, ScenarioError):
-                pass  # nothing to resume, so start from round 1
+                pass  # There is nothing to resume, so start from round 1.
         scenario = use_shared_store(scenario, folder)
-        if folder.is_dir() and not there and [item.name for item in folder.iterdir()] == [LOCK]:
-            (folder / LOCK).unlink()  # the run was killed right after it took the lock
-        with open_new_run(scenario, out=folder, overwrite=there, inputs=inputs, **common) as session:
+        if folder.is_dir() and not exists and [item.name for item in folder.iterdir()] == [LOCK]:
+            (folder / LOCK).unlink()  # The run was killed right after it took the lock.
+        with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_objects(session.run_id, scenario)
             return Run.of(session, (yield from session.run_suspendable()))
 
@@ -452,7 +465,7 @@ class SequentialRunner:
         if self._session is None or self._session[0] != engine.address:
             from fedsim.backends.ray.session import open_ray_session
 
-            self._close_session()  # a process has one session at a time
+            self._close_session()  # A process can have only one Ray session.
             opened = self._stack.enter_context(open_ray_session(engine.address, self._max_hosts))
             self._session = (engine.address, opened)
         return self._session[1]
@@ -463,7 +476,7 @@ class SequentialRunner:
 
 
 def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
-    """Return whether the run in a folder has a readable record and used the same Python objects as `scenario`."""
+    """Return whether the run stored in a folder used the same in-memory Python objects (plugins) as `scenario`."""
     try:
         return used_same_objects(FolderNote.read(folder).run, scenario)
     except NOTE_ERRORS:
@@ -471,24 +484,24 @@ def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
 
 
 def use_shared_store(scenario: Scenario, folder: Path) -> Scenario:
-    """Send a run's metrics to the database next to its study's folder, which single runs also use.
+    """Return a scenario that logs its metrics to the database next to its study's folder, as single runs do.
 
     The scenario is returned unchanged if it names a database, or if the study already has its own.
     """
-    place = folder.absolute().parent
-    if scenario.metrics.store is not None or (place / STORE).exists():
+    parent = folder.absolute().parent
+    if scenario.metrics.store is not None or (parent / STORE).exists():
         return scenario
-    while (place / LOCK).exists():  # this folder is a study, which may be nested in another
-        place = place.parent
-    return replace(scenario, metrics=replace(scenario.metrics, store=str(place / STORE)))
+    while (parent / LOCK).exists():  # This folder is a study, which may be nested in another.
+        parent = parent.parent
+    return replace(scenario, metrics=replace(scenario.metrics, store=str(parent / STORE)))
 
 
 def estimate_max_hosts(scenarios: Sequence[Scenario]) -> int:
-    """Return the largest number of hosts that any run needs, estimated from the scenarios alone."""
+    """Return the largest number of worker processes (hosts) that any of the scenarios needs, without loading data."""
 
     def hosts(scenario: Scenario) -> int:
         clients = scenario.num_clients or scenario.engine.nodes or 1
-        asked = scenario.hosts_for(clients)
-        return scenario.nodes_for(clients) if asked == "auto" else asked
+        requested = scenario.hosts_for(clients)
+        return scenario.nodes_for(clients) if requested == "auto" else requested
 
     return max(map(hosts, scenarios), default=1)

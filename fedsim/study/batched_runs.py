@@ -21,70 +21,70 @@ Step = Callable[[], PendingRound]
 
 
 class RunGroup:
-    """Runs that advance together, each with the training request that it is waiting for."""
+    """Executes several runs round by round in one process, and trains the clients of all runs in shared batches."""
 
-    def __init__(self, done: Callable[[int, RunResult], None]) -> None:
+    def __init__(self, on_result: Callable[[int, RunResult], None]) -> None:
         self._runs: dict[int, Suspendable[RunResult]] = {}
-        self._done = done
+        self._on_result = on_result
         self._waiting: dict[int, PendingRound] = {}
-        self._streams = LaneBatcher()
+        self._batcher = LaneBatcher()
 
     def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
         """Start queued runs up to the memory budget, and run them to completion. Return their memory use in bytes."""
-        held: dict[int, int] = {}
+        footprints: dict[int, int] = {}
         try:
-            while queue and sum(held.values()) < budget_bytes:
+            while queue and sum(footprints.values()) < budget_bytes:
                 number, run = queue.popleft()
                 self._runs[number] = run
                 self._resume(number, run.__next__)
                 if number in self._waiting:
-                    held |= self._waiting[number].grid.footprint
+                    footprints |= self._waiting[number].grid.footprint
             while self._waiting:
                 self._advance()
         except KeyboardInterrupt as stop:
             self._stop_unfinished(stop)
             raise
-        except BrokenPipeError:  # the parent process has stopped reading results
+        except BrokenPipeError:  # The parent process has stopped reading results.
             self._stop_unfinished(Stopped(SIGTERM))
             raise
-        return sum(held.values())
+        return sum(footprints.values())
 
     def _resume(self, number: int, step: Step) -> None:
-        """Resume one run until its next training request or its end."""
+        """Let one paused run continue until it needs its next round of local training, or until it ends."""
         self._waiting.pop(number, None)
         try:
             self._waiting[number] = step()
         except StopIteration as end:
-            self._done(number, end.value)
+            self._on_result(number, end.value)
 
     def _advance(self) -> None:
-        """Train the clients of all waiting runs together, and resume each run with its replies."""
-        turns: dict[int, list[StartedTask]] = {}
-        together: list[Lane] = []
-        first: dict[int, int] = {}
-        for number, wanted in list(self._waiting.items()):  # iterate over a copy, because a failed run is removed
+        """Train the clients of all paused runs in shared batches, and let each run continue with the results."""
+        tasks: dict[int, list[StartedTask]] = {}
+        lanes: list[Lane] = []
+        first_lane: dict[int, int] = {}
+        for number, pending in list(self._waiting.items()):  # A copy, because a failed run is removed.
             try:
                 # Runs with their own hosts are collected below.
-                turns[number] = wanted.grid.begin(wanted.sent) if isinstance(wanted.grid, SerialGrid) else []
+                tasks[number] = pending.grid.begin(pending.sent) if isinstance(pending.grid, SerialGrid) else []
             except Exception as error:
                 self._record_failure(number, error)
                 continue
-            first[number] = len(together)
-            together += collect_lanes(turns[number])
-        results, collected = self._streams.train(together), dict[int, CollectedReplies]()
-        for number, place in first.items():
-            wanted, began, waited = self._waiting[number], perf_counter(), results.seconds
+            first_lane[number] = len(lanes)
+            lanes += collect_lanes(tasks[number])
+        results, collected = self._batcher.train(lanes), dict[int, CollectedReplies]()
+        for number, offset in first_lane.items():
+            pending, began, waited = self._waiting[number], perf_counter(), results.seconds
             try:
-                replies = list(finish_tasks(turns[number], results, place))
+                replies = list(finish_tasks(tasks[number], results, offset))
                 if replies:
                     # Training happens lazily in `finish_tasks`. That time is shared, so it is split among the runs.
-                    own = perf_counter() - began - (results.seconds - waited)
-                    seconds = own + results.get_training_seconds(
-                        range(place, place + len(collect_lanes(turns[number])))
+                    own_seconds = perf_counter() - began - (results.seconds - waited)
+                    seconds = own_seconds + results.get_training_seconds(
+                        range(offset, offset + len(collect_lanes(tasks[number])))
                     )
                     collected[number] = CollectedReplies(replies, {"serial": seconds}, seconds)
                 else:
-                    collected[number] = wanted.grid.collect(wanted.sent)
+                    collected[number] = pending.grid.collect(pending.sent)
             except Exception as error:
                 self._record_failure(number, error)
         # Computing all sums before all server steps makes better use of the CPU caches.

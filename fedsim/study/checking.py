@@ -21,7 +21,7 @@ from fedsim.compression import Codec
 from fedsim.compression import catalogue as codecs
 from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
 from fedsim.conformance.flower import FLOWER_LAWS, silenced_flower_log
-from fedsim.conformance.play import describe_check, not_applicable
+from fedsim.conformance.play import describe_check, named_check, not_applicable
 from fedsim.conformance.work import TrainingFixture, TrainingResult
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.client_work import OwnWork
@@ -56,7 +56,7 @@ SURROUNDINGS: tuple[dict[str, Any], ...] = (
     {"participation": {"kind": "full"}, "client": {"local_steps": 1, "lr": 0.1}},
     {"checkpoint": None},
 )
-"""Alternative settings for `TINY`, which are tried in order if a rule rejects that scenario."""
+"""Changes to `RULE_TEST_SCENARIO`, which are tried in order if an aggregation rule rejects that scenario."""
 LEARNT: dict[str, Any] = {
     **{key: TINY[key] for key in ("name", "seed", "rounds", "participation")},
     "data": {"dataset": "synthetic", "clients": 6},
@@ -69,7 +69,7 @@ LEARNT: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class CheckOutcome:
-    """One check: its name, its property, the outcome (`holds`, `fails` or `does not apply`) and what was observed."""
+    """The result of one conformance check: its name (`law`), the tested property, the outcome and the observation."""
 
     law: str
     says: str
@@ -79,7 +79,7 @@ class CheckOutcome:
 
 @dataclass(frozen=True)
 class CheckReport:
-    """The result of `fedsim check`: the component, its kind, and one row per check."""
+    """The result of `fedsim check`: the checked component (`what`), its kind, and the outcome of each check."""
 
     what: str
     kind: str
@@ -87,29 +87,31 @@ class CheckReport:
 
     @property
     def failed(self) -> tuple[str, ...]:
-        """The names of the checks that failed."""
+        """The names of the conformance checks that the component failed."""
         return tuple(row.law for row in self.rows if row.outcome == "fails")
 
     def as_json(self) -> str:
-        """Return the result as JSON."""
+        """Return the outcomes of all conformance checks as JSON text."""
         return json.dumps(asdict(self) | {"failed": self.failed}, indent=2)
 
 
 def check(text: str, folder: str | None = None) -> CheckReport:
-    """Check a component, such as `./rule.py:Fading:fade=0.05` or `fedstale:beta=0.3`. Paths are relative to `folder`.
+    """Run the conformance checks on a strategy or other component, such as `./rule.py:Fading` or `fedstale:beta=0.3`.
+
+    File paths in `text` are relative to `folder`, which defaults to the working directory.
 
     Raises
     ------
     ScenarioError : the name is unknown, an option is invalid, or there are no checks for this kind of component.
     """
     folder = folder or os.getcwd()
-    found = parse(text)
-    if len(found) != 1:
+    parsed = parse(text)
+    if len(parsed) != 1:
         raise ScenarioError(f"{text}: names several components; check one at a time")
-    ((name, written),) = found
-    options = {key: plain_text(value) for key, value in written.items()}
-    kind, subject, laws = _resolve_component(name, options, folder)
-    return CheckReport(text, kind, tuple(_run_checks(laws, subject)))
+    ((name, option_texts),) = parsed
+    options = {key: plain_text(value) for key, value in option_texts.items()}
+    kind, subject, checks = _resolve_component(name, options, folder)
+    return CheckReport(text, kind, tuple(_run_checks(checks, subject)))
 
 
 def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
@@ -118,14 +120,16 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     if isinstance(extension_point, PluginRef):
         return "Flower strategy", _make_flower_factory(extension_point, options), FLOWER_LAWS
     if extension_point is PROCESSES:
-        scenario = _read({**TINY, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder)
+        scenario = _build_scenario(
+            {**TINY, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder
+        )
         return "process", scenario.participation.process, PROCESS_LAWS
     if extension_point is CODECS:
         uplink = {"codec": name, **options}
-        return "codec", _read({**LEARNT, "uplink": uplink}, folder).uplink, CODEC_LAWS
+        return "codec", _build_scenario({**LEARNT, "uplink": uplink}, folder).uplink, CODEC_LAWS
     if extension_point is WORK:
         client = {**LEARNT["client"], "work": {"name": name, **options}}
-        return "local work", _build_training_fixture(_read({**LEARNT, "client": client}, folder)), WORK_LAWS
+        return "local work", _build_training_fixture(_build_scenario({**LEARNT, "client": client}, folder)), WORK_LAWS
     block: dict[str, Any] = {"name": name, **options}
     if name not in strategies.catalogue() and name in corrections.catalogue():
         block = {"name": "fedavg", "correction": block}
@@ -136,21 +140,21 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
 
         return "Flower strategy", partial(shipped.build_strategy, rule), FLOWER_LAWS
     if not isinstance(rule, Rule):
-        what = "has no server model" if rule.rule is None else "has several server models"
-        raise ScenarioError(f"{name}: {what}; only strategies with exactly one server model can be checked")
+        reason = "has no server model" if rule.rule is None else "has several server models"
+        raise ScenarioError(f"{name}: {reason}; only strategies with exactly one server model can be checked")
     return "rule", rule, (*LAWS, *CLAIMED, update_wrapper(partial(check_resume, scenario), check_resume))
 
 
 def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
-    """Return the extension point that a name belongs to, or the plugin itself if it is a Flower strategy."""
+    """Return the plugin category (strategy, codec, ...) of a name, or its reference if it is a Flower strategy."""
     known: dict[str, ExtensionPoint] = dict.fromkeys(participation.catalogue(), PROCESSES)
     known |= dict.fromkeys((*strategies.catalogue(), *corrections.catalogue()), RULES)
-    known |= {word: CODECS for word in codecs() if word not in known}
-    known |= {word: WORK for word, work in works().items() if work is not OwnWork}
+    known |= {entry: CODECS for entry in codecs() if entry not in known}
+    known |= {entry: WORK for entry, work in works().items() if work is not OwnWork}
     known |= {
-        word: extension_point
+        entry: extension_point
         for extension_point in (PROCESSES, WORK, CODECS, RULES)
-        for word in extension_point.list_installed_names()
+        for entry in extension_point.list_installed_names()
     }
     if name in known:
         return known[name]
@@ -182,47 +186,47 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
     """Return a function that creates the user's Flower strategy."""
     if not isinstance(plugin_ref.target, type):
         raise ScenarioError(
-            f"{plugin_ref.location}: {plugin_ref.name} is an object, but the checks need new ones; name its class"
+            f"{plugin_ref.location}: {plugin_ref.name} is an instance, but the checks need a class; name the class"
         )
     from fedsim.strategies.flower.shipped import ALONE
 
     names = inspect.signature(plugin_ref.target).parameters
-    free = any(one.kind is one.VAR_KEYWORD for one in names.values())
-    wrong = [
+    takes_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in names.values())
+    problems = [
         f"{plugin_ref.text}: {key}: no such option{did_you_mean(key, names)}" for key in options if key not in names
     ]
-    if wrong and not free:
-        raise ScenarioError("\n".join(wrong))
-    given = {**{key: value for key, value in ALONE.items() if key in names}, **options}
-    made = partial(plugin_ref.target, **given)
+    if problems and not takes_any_keyword:
+        raise ScenarioError("\n".join(problems))
+    arguments = {**{key: value for key, value in ALONE.items() if key in names}, **options}
+    factory = partial(plugin_ref.target, **arguments)
     try:
         with silenced_flower_log():
-            made()
+            factory()
     except Exception as error:
         raise ScenarioError(
-            f"{plugin_ref.text}: {plugin_ref.location}: cannot be made: {format_error(error)}"
+            f"{plugin_ref.text}: {plugin_ref.location}: creating the strategy failed: {format_error(error)}"
         ) from error
-    return made
+    return factory
 
 
-def _read(mapping: Mapping[str, Any], folder: str) -> Scenario:
-    """Validate a small scenario. Errors refer to the command line instead of a file."""
+def _build_scenario(mapping: Mapping[str, Any], folder: str) -> Scenario:
+    """Build and validate a scenario for the conformance checks. Errors point to the command line, not to a file."""
     try:
         return from_dict(mapping, folder=folder)
     except ScenarioError as error:
-        problems = [replace(one, file="check", line=1, column=1) for one in error.problems]
+        problems = [replace(problem, file="check", line=1, column=1) for problem in error.problems]
         raise (ScenarioError(problems) if problems else error) from None
 
 
 def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
-    refused: list[ScenarioError] = []
-    for other in SURROUNDINGS:
+    errors: list[ScenarioError] = []
+    for settings in SURROUNDINGS:
         try:
-            return _read({**TINY, **other, "strategy": dict(block)}, folder)
+            return _build_scenario({**TINY, **settings, "strategy": dict(block)}, folder)
         except ScenarioError as error:
-            refused.append(error)
+            errors.append(error)
     # The scenario with the fewest problems shows the ones that the rule itself causes.
-    raise min(refused, key=lambda error: len(error.problems) or 1)
+    raise min(errors, key=lambda error: len(error.problems) or 1)
 
 
 def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
@@ -239,27 +243,31 @@ def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
     def trainer() -> Trainer:
         return Trainer(scenario.model, work, data, scenario.seed, foreign=ClassWork(work.work, scenario.folder))
 
-    def opened() -> Any:
-        taught = trainer()
-        start = taught.create_initial_model()
+    def create_train_function() -> Any:
+        local_trainer = trainer()
+        start = local_trainer.create_initial_model()
 
-        def trains(clients: Sequence[int], round: int, kept: Mapping[int, bytes]) -> dict[int, TrainingResult]:
-            ids, found = np.array(clients, np.int64), {}
-            for lane in taught.train_lanes(start, ids, round, foreign=CustomWorkInputs(kept)):
-                for place, client in enumerate(lane.clients.tolist()):
-                    state = None if lane.states is None else lane.states[place]
-                    found[client] = TrainingResult(lane.deltas[place].copy(), state)
-            return found
+        def train(clients: Sequence[int], round: int, states: Mapping[int, bytes]) -> dict[int, TrainingResult]:
+            ids, results = np.array(clients, np.int64), {}
+            for lane in local_trainer.train_lanes(start, ids, round, foreign=CustomWorkInputs(states)):
+                for index, client in enumerate(lane.clients.tolist()):
+                    state = None if lane.states is None else lane.states[index]
+                    results[client] = TrainingResult(lane.deltas[index].copy(), state)
+            return results
 
-        return trains
+        return train
 
     return TrainingFixture(
-        opened, trainer().layout.size, lambda state: encode(decode(state)), tuple(range(data.num_clients))
+        create_train_function,
+        trainer().layout.size,
+        lambda state: encode(decode(state)),
+        tuple(range(data.num_clients)),
     )
 
 
+@named_check("engine")
 def check_resume(scenario: Scenario, _: Rule) -> Verdict:
-    """*engine*: a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
+    """Check that a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
     import tempfile
     from pathlib import Path
 
@@ -269,20 +277,20 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder) / "run"
         execute(scenario, out=run)
-        found = verify(run)
-    return Verdict("engine", not found.differences, " ".join(str(found).split()))
+        result = verify(run)
+    return Verdict("engine", not result.differences, " ".join(str(result).split()))
 
 
-def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[CheckOutcome]:
-    """Run the checks and yield one row for each.
+def _run_checks(checks: Sequence[Law], subject: Any) -> Iterator[CheckOutcome]:
+    """Run conformance checks on a component, and yield the outcome of each.
 
     An exception fails the first check in which it occurs. Later checks with the same exception do not apply.
     """
     failures: set[str] = set()
-    for law in laws:
-        name, text = describe_check(law)
+    for run_check in checks:
+        name, text = describe_check(run_check)
         try:
-            verdict = law(subject)
+            verdict = run_check(subject)
         except ScenarioError as error:
             verdict = not_applicable(name, f"the component rejects this check's scenario: {_summarize_error(error)}")
         except FedsimError as error:

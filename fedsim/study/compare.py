@@ -68,14 +68,18 @@ def compare(
     baseline : the label of the strategy that the others are compared with. The default is the first.
     target : a metric value, for reporting how long each strategy takes to reach it.
     last : the number of final evaluations to average.
-    also : metrics to report in addition to the usual ones.
+    extra_metrics : metrics to report in addition to the usual ones.
     tune : hyperparameters to tune first, on held-out training data and separate seeds. The scenario's `validation:`
         then applies only to tuning.
     overwrite : whether to repeat runs that already finished in `out`.
     parallel : the number of worker processes. The default uses up to all cores.
     lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
-    tell, say : callbacks for each finished run and for progress messages.
+    on_result, on_progress : callbacks for each finished run and for progress messages.
+
+    Returns
+    -------
+    The runs and their statistics.
 
     Raises
     ------
@@ -83,87 +87,103 @@ def compare(
     Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     tuned_keys = [] if tune is None else [*tune.axes, *map(respell, tune.axes)]
-    lines = get_compared_entries(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
-    ready = _build_scenarios(scenario, lines)
-    rules = {label: one.strategy for label, one in ready.items()}
-    chosen = _find_baseline(baseline, rules)
-    numbers = seed_numbers(seeds, scenario.seed)
-    never = None if target is None else check_rankable(target.metric) or check_target_range(target.metric, target.value)
-    if never is not None:
-        raise ScenarioError(f"--target: {never}")
-    cells = None if tune is None else build_tuning_grid(tune, ready, explicit_keys(scenario, lines), numbers)
-    if cells is not None:  # the validation split is only for tuning; the compared runs train on all data
-        ready = {label: replace(one, validation=None) for label, one in ready.items()}
-    held = {label: read_inputs(one) for label, one in ready.items()}
+    compared = get_compared_entries(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
+    scenarios = _build_scenarios(scenario, compared)
+    rules = {label: run.strategy for label, run in scenarios.items()}
+    baseline_label = _find_baseline(baseline, rules)
+    seed_list = seed_numbers(seeds, scenario.seed)
+    target_problem = (
+        None if target is None else check_rankable(target.metric) or check_target_range(target.metric, target.value)
+    )
+    if target_problem is not None:
+        raise ScenarioError(f"--target: {target_problem}")
+    grid = None if tune is None else build_tuning_grid(tune, scenarios, explicit_keys(scenario, compared), seed_list)
+    if grid is not None:  # The validation split is only for tuning. The compared runs train on all data.
+        scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
+    input_hashes = {label: read_inputs(run) for label, run in scenarios.items()}
     if target is not None:
-        require_metric("--target", target.metric, ready.values())
-    if cells is not None and cells.asked.metric is not None:
-        require_metric("--tune-metric", cells.asked.metric, (cell.tried for cell in cells.cells))
-    plan = _plan_runs(ready, held, numbers)
-    grid_runs = None if cells is None else [one for _, one in cells.plan]
-    all_runs = [*(one for _, one in plan), *(grid_runs or ())]
-    home = lock_study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
+        require_metric("--target", target.metric, scenarios.values())
+    if grid is not None and grid.asked.metric is not None:
+        require_metric("--tune-metric", grid.asked.metric, (point.tried for point in grid.cells))
+    plan = _plan_runs(scenarios, input_hashes, seed_list)
+    grid_runs = None if grid is None else [run for _, run in grid.plan]
+    all_runs = [*(run for _, run in plan), *(grid_runs or ())]
+    folder_lock = lock_study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
     signals = signals or get_stop_signals()
-    with home as folder, SequentialRunner(signals, estimate_max_hosts(list(ready.values()))) as batch:
+    with folder_lock as folder, SequentialRunner(signals, estimate_max_hosts(list(scenarios.values()))) as runner:
         tuning = None
-        if cells is not None:
+        if grid is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}
-            tuning, best = run_grid(cells, folder, **options, signals=signals, tell=tell, say=say)
-            ready |= best
-            rules = {label: one.strategy for label, one in ready.items()}
-            plan = _plan_runs(ready, held, numbers)
-        runs = [one for _, one in plan]
+            tuning, best = run_grid(grid, folder, **options, signals=signals, tell=tell, say=say)
+            scenarios |= best
+            rules = {label: run.strategy for label, run in scenarios.items()}
+            plan = _plan_runs(scenarios, input_hashes, seed_list)
+        runs = [run for _, run in plan]
         finished, jobs = split_finished_runs(folder, runs, overwrite=overwrite)
-        if jobs and not build_in_worker(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
-            _build_all(batch, numbers[0], ready, held)
-        why = explain_reruns(folder, runs)
-        ended: dict[int, ComparedRun] = {}
-        to_report = iter(range(len(plan)))
-        waiting = next(to_report)
+        if jobs and not build_in_worker(runs[: len(scenarios)], jobs, parallel, signals, LIBRARIES):
+            _validate_with_data(runner, seed_list[0], scenarios, input_hashes)
+        rerun_reasons = explain_reruns(folder, runs)
+        results: dict[int, ComparedRun] = {}
+        next_to_report = 0
 
-        def done(place: int, outcome: RunResult) -> None:
-            nonlocal waiting
-            label, one = plan[place]
-            ended[place] = ComparedRun(label, one.scenario.seed, outcome)
-            while waiting in ended:  # report results in the planned order
+        def record(index: int, outcome: RunResult) -> None:
+            nonlocal next_to_report
+            label, run = plan[index]
+            results[index] = ComparedRun(label, run.scenario.seed, outcome)
+            while next_to_report in results:  # Report the results in the planned order.
                 if tell is not None:
-                    tell(ended[waiting])
-                waiting = next(to_report, -1)
+                    tell(results[next_to_report])
+                next_to_report += 1
 
-        for place, result in finished.items():
-            done(place, result)
+        for index, result in finished.items():
+            record(index, result)
 
-        def newly(place: int, outcome: RunResult) -> None:
-            done(place, replace(outcome, anew=why[place]))
+        def on_trained(index: int, outcome: RunResult) -> None:
+            record(index, replace(outcome, anew=rerun_reasons[index]))
 
-        run_all(jobs, parallel, lanes=lanes, signals=signals, done=newly, here=True, load=LIBRARIES, say=say)
-        entries = [ended[place] for place in range(len(plan))]
-        plain = [label for label, one in lines.items() if not isinstance(one, Variant)]
+        run_all(jobs, parallel, lanes=lanes, signals=signals, done=on_trained, here=True, load=LIBRARIES, say=say)
+        entries = [results[index] for index in range(len(plan))]
+        strategy_labels = [label for label, run in compared.items() if not isinstance(run, Variant)]
         if scenario.buffered is None:  # A buffered schedule also depends on how much a strategy sends.
-            _assert_same_schedules([entry for entry in entries if entry.label in plain])
-        marks = _note_differences(ready, held, entries, chosen if chosen in plain or not plain else plain[0])
-        found = Comparison(
-            scenario.name, folder, rules, chosen, numbers, tuple(entries), target, last, marks, tuple(also), tuning
+            _assert_same_schedules([entry for entry in entries if entry.label in strategy_labels])
+        notes = _note_differences(
+            scenarios,
+            input_hashes,
+            entries,
+            baseline_label if baseline_label in strategy_labels or not strategy_labels else strategy_labels[0],
         )
-        write(found)
+        comparison = Comparison(
+            scenario.name,
+            folder,
+            rules,
+            baseline_label,
+            seed_list,
+            tuple(entries),
+            target,
+            last,
+            notes,
+            tuple(also),
+            tuning,
+        )
+        write(comparison)
         if scenario.figure is not None:
             write_study_figure(folder, [entry.outcome for entry in entries], scenario.figure)
-    return found
+    return comparison
 
 
 def _plan_runs(
-    ready: Mapping[str, Scenario], held: Mapping[str, tuple[HashedInput, ...]], seeds: Sequence[int]
+    scenarios: Mapping[str, Scenario], input_hashes: Mapping[str, tuple[HashedInput, ...]], seeds: Sequence[int]
 ) -> list[tuple[str, PlannedRun]]:
-    """Return all runs, seed by seed."""
+    """Return a (label, planned run) pair for each strategy and seed of a comparison, ordered by seed."""
     return [
-        (label, PlannedRun(f"{label}-seed{seed}", replace(one, seed=seed), held[label]))
+        (label, PlannedRun(f"{label}-seed{seed}", replace(scenario, seed=seed), input_hashes[label]))
         for seed in seeds
-        for label, one in ready.items()
+        for label, scenario in scenarios.items()
     ]
 
 
 def parse_target(text: str) -> Target:
-    """Parse `--target METRIC=VALUE`.
+    """Parse the option `--target METRIC=VALUE`, which sets a metric value that the compared runs should reach.
 
     >>> parse_target("test_accuracy=0.9").value
     0.9
@@ -178,17 +198,21 @@ def parse_target(text: str) -> Target:
     return Target(metric.strip(), number)
 
 
-def _find_baseline(asked: str | None, rules: Mapping[str, Any]) -> str:
-    """Return the baseline's label, given a label or an unambiguous strategy name."""
-    if asked is None or asked in rules:
-        return asked or next(iter(rules))
-    if respell(asked) in rules:
-        return respell(asked)
-    named = [label for label, rule in rules.items() if rule.name == asked]
+def _find_baseline(requested: str | None, rules: Mapping[str, Any]) -> str:
+    """Return the label of the baseline strategy, given its label or unique name. The default is the first strategy."""
+    if requested is None or requested in rules:
+        return requested or next(iter(rules))
+    if respell(requested) in rules:
+        return respell(requested)
+    named = [label for label, rule in rules.items() if rule.name == requested]
     if len(named) != 1:
-        known = ", ".join(rules)
-        why = f"several strategies have the name {asked!r}" if named else f"{asked!r} is not in this comparison"
-        raise ScenarioError(f"--baseline: {why}{'' if named else did_you_mean(asked, rules)}; choose from {known}")
+        choices = ", ".join(rules)
+        problem = (
+            f"several strategies have the name {requested!r}" if named else f"{requested!r} is not in this comparison"
+        )
+        raise ScenarioError(
+            f"--baseline: {problem}{'' if named else did_you_mean(requested, rules)}; choose from {choices}"
+        )
     return named[0]
 
 
@@ -199,73 +223,82 @@ SHARED = {
     "task": "different loss",
     "rounds": "different number of rounds",
 }
-"""The sections that compared entries normally share, each with the note shown for an entry that differs."""
+"""The scenario sections that compared strategies normally share, each with the note for a variant that differs."""
 
 
 def _note_differences(
-    ready: Mapping[str, Scenario],
-    held: Mapping[str, Sequence[HashedInput]],
+    scenarios: Mapping[str, Scenario],
+    input_hashes: Mapping[str, Sequence[HashedInput]],
     entries: Sequence[ComparedRun],
-    against: str,
+    reference: str,
 ) -> dict[str, str]:
-    """Return a note for each entry that differs from the entry `against` in more than its method.
+    """Return a note, such as "different data", for each compared variant whose setting differs from `reference`.
 
-    Actual participation counts too: an entry that sends more data or trains longer may lose other clients to a
-    deadline.
+    The actual participants are compared too: a variant that sends more data or trains longer may lose other clients to
+    a deadline.
     """
     runs = {(entry.label, entry.seed): entry.outcome for entry in entries}
-    sure = all(one.devices is None and one.faults is None and one.on_client_error == "fail" for one in ready.values())
-    shared, found = _hash_shared_sections(ready[against], held[against]), dict[str, str]()
-    for label, one in ready.items():
-        ours = _hash_shared_sections(one, held[label])
-        words = [word for key, word in SHARED.items() if ours[key] != shared[key]]
+    all_replied = all(
+        scenario.devices is None and scenario.faults is None and scenario.on_client_error == "fail"
+        for scenario in scenarios.values()
+    )
+    shared, notes = _hash_shared_sections(scenarios[reference], input_hashes[reference]), dict[str, str]()
+    for label, scenario in scenarios.items():
+        hashes = _hash_shared_sections(scenario, input_hashes[label])
+        differences = [note for key, note in SHARED.items() if hashes[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
-        if any(participants_differ(runs[label, seed], runs[against, seed], all_replied=sure) for seed in seeds):
-            words.append("different participants")
-        if words:
-            found[label] = ", ".join(dict.fromkeys(words))
-    return found
+        if any(
+            participants_differ(runs[label, seed], runs[reference, seed], all_replied=all_replied) for seed in seeds
+        ):
+            differences.append("different participants")
+        if differences:
+            notes[label] = ", ".join(dict.fromkeys(differences))
+    return notes
 
 
 def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> dict[str, str]:
-    """Return a hash of each section in `SHARED`. Input files are hashed by content."""
-    whole = to_mapping(scenario)
-    whole["task"] = {"loss": (whole.get("task") or {}).get("loss")}  # extra metrics do not affect training
+    """Return a hash of each scenario section that a fair comparison keeps equal, such as the data and the model."""
+    settings = to_mapping(scenario)
+    settings["task"] = {"loss": (settings.get("task") or {}).get("loss")}  # Extra metrics do not affect training.
     if find_lora(scenario.model) is not None:
         # These options decide how the adapters train. The initial model is the same for all their values.
-        whole["model"]["lora"] |= {"method": None, "dropout": None}
+        settings["model"]["lora"] |= {"method": None, "dropout": None}
     return {
         key: hash_scenario_sections(
-            {key: whole.get(key)}, [one for one in inputs if one.key[0] == key and one.key[:2] != ("task", "metrics")]
+            {key: settings.get(key)},
+            [file for file in inputs if file.key[0] == key and file.key[:2] != ("task", "metrics")],
         )
         for key in SHARED
     }
 
 
 def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario]:
-    ready, errors = {}, []
+    scenarios, errors = {}, []
     for label, rule in rules.items():
         try:
-            ready[label] = rule.scenario if isinstance(rule, Variant) else with_strategy(scenario, rule, label)
+            scenarios[label] = rule.scenario if isinstance(rule, Variant) else with_strategy(scenario, rule, label)
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
         raise merge_errors(errors)
-    return ready
+    return scenarios
 
 
-def _build_all(
-    batch: SequentialRunner, seed: int, ready: Mapping[str, Scenario], held: Mapping[str, Sequence[HashedInput]]
+def _validate_with_data(
+    runner: SequentialRunner,
+    seed: int,
+    scenarios: Mapping[str, Scenario],
+    input_hashes: Mapping[str, Sequence[HashedInput]],
 ) -> None:
     """Build each strategy's run once, so that errors that depend on the data are found before training."""
     from fedsim.engine.experiment import build
 
     errors = []
-    first = [(label, replace(one, seed=seed)) for label, one in ready.items()]
-    batch.load_data(first[0][1], held[first[0][0]])  # report an error in the shared data only once
-    for label, one in first:
+    first = [(label, replace(scenario, seed=seed)) for label, scenario in scenarios.items()]
+    runner.load_data(first[0][1], input_hashes[first[0][0]])  # Report an error in the shared data only once.
+    for label, scenario in first:
         try:
-            build(one, batch.load_data(one, held[label]), held[label])
+            build(scenario, runner.load_data(scenario, input_hashes[label]), input_hashes[label])
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
@@ -274,10 +307,10 @@ def _build_all(
 
 def _assert_same_schedules(entries: Sequence[ComparedRun]) -> None:
     """Assert that all strategies saw the same client availability for the same seed and number of rounds."""
-    seen: dict[tuple[int, int], str] = {}
+    hashes: dict[tuple[int, int], str] = {}
     for entry in entries:
         summary = entry.outcome.summary
         if summary.get("schedule_hash"):
-            place = (entry.seed, int(summary["rounds"]))
-            first = seen.setdefault(place, summary["schedule_hash"])
+            key = (entry.seed, int(summary["rounds"]))
+            first = hashes.setdefault(key, summary["schedule_hash"])
             assert first == summary["schedule_hash"], f"seed {entry.seed}: {entry.label} saw different availability"

@@ -22,7 +22,7 @@ NOT_IN_KEY = OF_A_STUDY | {"name", "metrics", "folder"}
 
 
 class PlannedRun(Protocol):
-    """A run of a study that has not started yet."""
+    """The fields of a not yet started run that are needed to match it with a run stored by an earlier release."""
 
     @property
     def words(self) -> str:
@@ -30,31 +30,31 @@ class PlannedRun(Protocol):
 
     @property
     def scenario(self) -> Scenario:
-        """The run's settings."""
+        """The scenario that the run will execute."""
 
     @property
     def inputs(self) -> tuple[HashedInput, ...]:
-        """The run's input files."""
+        """The run's input files, each with the hash of its content."""
 
 
 @dataclass(frozen=True)
 class StoredRun:
-    """A run folder inside a study."""
+    """An existing run in the folder of a comparison or sweep, with the metadata from its `.run.json` file."""
 
     folder: Path
     note: FolderNote
 
     @property
     def is_old(self) -> bool:
-        """Whether the run began under an older format."""
+        """Whether an earlier release started the run, with an older format of the run folder."""
         return self.note.first_format < RUN_FORMAT.version
 
     def has_label(self, planned: PlannedRun) -> bool:
-        """Return whether the name of the folder starts with the label of a planned run."""
+        """Return whether the name of this run's folder starts with the label of a planned run."""
         return self.folder.name.startswith(f"{slug(planned.words)}-")
 
     def has_settings(self, planned: PlannedRun) -> bool:
-        """Return whether the run has the planned settings, apart from the names and contents of its input files."""
+        """Return whether the stored run has the same settings as a planned run, ignoring the input files."""
         if self.note.scenario.get("seed") != planned.scenario.seed:
             return False
         try:
@@ -64,20 +64,20 @@ class StoredRun:
         return matches_stored(self._as_stored(planned.scenario), stored, ignore=NOT_IN_KEY)
 
     def _as_stored(self, scenario: Scenario) -> Scenario:
-        """Return the scenario with `memory.of: update` if resuming a run of release 0.1 wrote that into the note."""
+        """Return the scenario with `memory.of: update` if fedsim recorded that value when it resumed a 0.1 run."""
         if self.is_old and scenario.memory.of is None and self.note.scenario["memory"].get("of") == "update":
             return replace(scenario, memory=replace(scenario.memory, of="update"))
         return scenario
 
     def can_be_reused(self, planned: PlannedRun) -> bool:
-        """Return whether the run has the planned settings and input files, and still gives the same results."""
+        """Return whether the stored run has a planned run's settings and input files, and no bug fix changes it."""
         scenario, inputs = planned.scenario, planned.inputs
-        then = self.note.as_recorded(self._as_stored(scenario))
+        recorded = self.note.as_recorded(self._as_stored(scenario))
         return (
             self.has_settings(planned)
             and not describe_input_changes(self.note.inputs or (), inputs)
             and not self.note.corrected_results(scenario)
-            and scenario_hash(then, inputs) == scenario_hash(scenario, inputs)
+            and scenario_hash(recorded, inputs) == scenario_hash(scenario, inputs)
         )
 
 
@@ -88,15 +88,15 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
     ------
     NewerFormatError : a newer fedsim wrote one of the runs.
     """
-    found = []
+    runs = []
     for path in sorted(parent.glob(f"*/{NOTE}"), key=lambda path: path.stat().st_mtime_ns):
         with suppress(*NOTE_ERRORS):
-            found.append(StoredRun(path.parent, FolderNote.read(path.parent)))
-    return found
+            runs.append(StoredRun(path.parent, FolderNote.read(path.parent)))
+    return runs
 
 
 def sort_by_matching_label(stored: Sequence[StoredRun], planned: PlannedRun) -> list[StoredRun]:
-    """Yield the runs with the planned label first, so that a search usually ends after one comparison."""
+    """Sort stored runs so that those with a planned run's label come first. They are the most likely to match it."""
     return sorted(stored, key=lambda run: not run.has_label(planned))
 
 
@@ -107,18 +107,18 @@ def find_earlier_study(candidates: Iterable[Path], plan: Sequence[PlannedRun], *
     ----------
     candidates : folders of studies with the same name.
     plan : the runs of the study.
-    grows : whether the study adds runs to `plan` as it goes, as a search does.
+    adds_runs : whether the study adds runs to `plan` as it goes, as a search does.
     """
     for folder in sorted(candidates):
         stored = [*list_stored_runs(folder), *list_stored_runs(folder / "tuning")]
-        if not any(one.is_old for one in stored):
+        if not any(old.is_old for old in stored):
             continue
-        found = [
-            next((one for one in sort_by_matching_label(stored, run) if one.has_settings(run)), None) for run in plan
+        matches = [
+            next((old for old in sort_by_matching_label(stored, run) if old.has_settings(run)), None) for run in plan
         ]
-        matched = {one.folder for one in found if one is not None}
+        matched = {old.folder for old in matches if old is not None}
         has_others = len(matched) < len(stored)
-        if all(found) and (grows or not has_others):
+        if all(matches) and (grows or not has_others):
             return folder
         # A finished study with fewer runs is another study, and its tables must not be overwritten.
         if matched and not has_others and (grows or not _is_finished(folder, len(stored))):

@@ -1,4 +1,4 @@
-"""The worker processes of a study: how many there are, and how they are started and ended.
+"""Start and stop the worker processes that execute the runs of a comparison or sweep, and choose their number.
 
 All studies of a process share one fork server. It stays in the terminal's process group, so that Ctrl-Z also suspends
 the workers, but it blocks the signals that end a program: the study decides when its workers stop.
@@ -25,35 +25,35 @@ WORTH = 1000
 WORTH_S = 10.0
 """Worker processes also pay off from this many seconds of training, in studies with few but slow rounds."""
 MANY_SEEDS = 10
-"""From this many seeds on, workers are started early: two strategies of fifty rounds then reach `WORTH` rounds."""
+"""From this many seeds on, workers are started early: two strategies of fifty rounds then need worker processes."""
 PRELOAD = "fedsim.study.worker_imports"
-"""The module that imports what workers need."""
+"""The module that the fork server imports in advance, so that workers start quickly."""
 
 _servers: dict[int, ForkServer] = {}
 """The fork server by the pid of its owner: a forked copy of this process must start its own."""
 
 
-def count_worker_processes(asked: int | None, rounds: int, *, own: bool) -> int:
-    """Return the number of worker processes for runs that have `rounds` rounds in total.
+def count_worker_processes(requested: int | None, rounds: int, *, own: bool) -> int:
+    """Return the number of worker processes for a study whose runs have `rounds` rounds in total.
 
-    `asked` is the user's choice, if any. `own` says that the runs train in the process that drives them; other runs
-    start processes of their own.
+    `requested` is the user's choice, if any. `trains_in_process` is False if each run starts processes of its own. Such
+    runs are executed one at a time by default.
     """
-    if asked is not None:
-        return asked
+    if requested is not None:
+        return requested
     return count_usable_cores() if own and rounds >= WORTH else 1
 
 
 def start() -> ForkServer:
-    """Return the fork server. Start it if necessary, without waiting for its imports."""
+    """Return the fork server that creates a study's workers. Start it if necessary, without waiting for its imports."""
     server = _servers.get(os.getpid())
     if server is None or not server.alive:
         _stop()
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGHUP, signal.SIGTERM))
-        try:  # the server and its workers inherit the mask
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGHUP, signal.SIGTERM))
+        try:  # The server and its workers inherit the signal mask.
             server = _servers[os.getpid()] = ForkServer(PRELOAD, detached=False)
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     return server
 
 
@@ -64,13 +64,13 @@ def _stop() -> None:
 
 
 @contextmanager
-def prestart_fork_server(seeds: str, asked: int | None) -> Iterator[None]:
-    """Start the fork server while a scenario is being read, if that many `seeds` will need workers.
+def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
+    """Start the fork server early, while a scenario is being read, if the number of seeds will need worker processes.
 
     If the scenario is rejected, the server is ended at once, because it would keep the command's pipes open.
     """
     early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MANY_SEEDS
-    if early and count_worker_processes(asked, WORTH, own=True) > 1:
+    if early and count_worker_processes(requested, WORTH, own=True) > 1:
         start()
     try:
         yield
@@ -90,7 +90,7 @@ class WorkerProcess:
         self._server = start()
         self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run")
         self._exit_code: int | None = None
-        with suppress(OSError):  # a worker that died at once is noticed when its results are read
+        with suppress(OSError):  # A worker that died at once is noticed when its results are read.
             self.connection.send((name, grace_s, dict(os.environ), os.getcwd(), sys.path))
             self.connection.send(main)
 
@@ -99,11 +99,11 @@ class WorkerProcess:
         return self._exit_code is None and not wait([self._lifeline], after_s)
 
     def terminate(self) -> None:
-        """Send SIGTERM, on which a worker saves its runs and exits."""
+        """Send SIGTERM to the worker process, which then saves its runs and exits."""
         self._send_signal(signal.SIGTERM)
 
     def stop(self, grace_s: float = 0) -> int:
-        """Give the worker `grace_s` seconds to exit, then kill it. Return its exit code, or minus its signal."""
+        """Give the worker `grace_s` seconds to exit, then kill it. Return its exit code or negated signal number."""
         if self._exit_code is None:
             self.connection.close()
             if self.is_running(grace_s):
@@ -119,7 +119,7 @@ class WorkerProcess:
 
 
 def _run(connection: Connection, lifeline: int) -> int | None:
-    """Set up a new worker as `WorkerProcess` describes, and run its main function."""
+    """Adopt the parent's environment, working directory and module path in a new worker, then run the worker."""
     try:
         current_process().name, grace_s, environment, folder, sys.path[:] = connection.recv()
         os.environ.clear()
@@ -133,7 +133,7 @@ def _run(connection: Connection, lifeline: int) -> int | None:
 
 
 def _end_with_study(lifeline: int, grace_s: float) -> None:
-    """Wait for the study's process to die, then end this worker as the study would have."""
+    """Wait until the parent process dies, then make this worker save its runs and exit within `grace_s` seconds."""
     wait([lifeline])
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(grace_s)

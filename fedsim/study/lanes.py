@@ -1,7 +1,7 @@
 """Batch several runs of a study: they advance round by round together, and their clients train in shared batches.
 
-Such a group of runs is called a stream. Each run still selects clients, aggregates, logs and saves on its own, and its
-results are bitwise identical to those of a separate run. If one fails, diverges or stops early, the others continue.
+Each run still selects clients, aggregates, logs and saves on its own, and its results are bitwise identical to those of
+a separate run. If one run fails, diverges or stops early, the others continue.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ MEMORY_BUDGET_BYTES = 512 << 20
 """The memory budget for the active runs of a process. Further runs of the group wait until these have finished."""
 PIECES = 3
 """The approximate number of run groups per process. Several groups balance the load, as their durations are unknown."""
-_ENDED = GarbageCounter()
+_GARBAGE = GarbageCounter()
 """Tracks the memory that finished runs in this process may still hold."""
 Done = Callable[[int, RunResult], None]
 
 
 def lane_key(scenario: Scenario) -> Hashable:
-    """Return what runs must have in common to be batched, or None for a run that cannot be batched.
+    """Return a key that is equal for runs that can train in one batch, or None if the run cannot be batched.
 
     Strategies, seeds, participation and learning rates may differ. Data, model, task, device and the rest of local
     training may not. GPU runs are batched only with `engine.deterministic: false`.
@@ -53,21 +53,21 @@ def lane_key(scenario: Scenario) -> Hashable:
     device, deterministic = local_device(scenario.engine), is_deterministic(scenario.engine)
     if device == "cuda" and deterministic:
         return None
-    plain = to_mapping(scenario)
-    client = {key: value for key, value in plain["client"].items() if key not in ("lr", "lr_decay", "schedule")}
-    kept = {key: plain.get(key) for key in ("data", "validation", "model", "task", "folder", "rounds")}
-    return repr((sorted(client.items()), sorted(kept.items(), key=lambda item: item[0]), device, deterministic))
+    settings = to_mapping(scenario)
+    client = {key: value for key, value in settings["client"].items() if key not in ("lr", "lr_decay", "schedule")}
+    sections = {key: settings.get(key) for key in ("data", "validation", "model", "task", "folder", "rounds")}
+    return repr((sorted(client.items()), sorted(sections.items(), key=lambda item: item[0]), device, deterministic))
 
 
 @dataclass(frozen=True)
 class StreamAssignment:
-    """The groups of runs that train together (streams), as run indices, and the number of processes."""
+    """How a study's runs are split into groups that train together, and how many processes execute the groups."""
 
     groups: tuple[tuple[int, ...], ...]
     parallel: int
 
     def __str__(self) -> str:
-        """Describe the grouping for the progress log.
+        """Return a progress message that says how the runs are batched and how many processes execute them.
 
         >>> str(StreamAssignment(((0, 1, 2), (3, 4)), 2)), str(StreamAssignment(((0,), (1,)), 1))
         ('5 runs in batches of 3 and 2, on 2 processes', '2 runs, one after the other')
@@ -80,48 +80,50 @@ class StreamAssignment:
         if len(sizes) == 1:
             return f"{runs} runs in one batch"
         counted = sorted(Counter(sizes).items(), reverse=True)
-        words = " and ".join(str(size) if count == 1 else f"{count} x {size}" for size, count in counted)
-        return f"{runs} runs in batches of {words}{where}"
+        size_text = " and ".join(str(size) if count == 1 else f"{count} x {size}" for size, count in counted)
+        return f"{runs} runs in batches of {size_text}{where}"
 
 
 def group_into_streams(
     scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, most: int = MOST
 ) -> StreamAssignment:
-    """Group compatible runs into streams of at most `most` runs, so that every process has work.
+    """Split runs into groups that can train together in batches, small enough that every process has work.
 
     If `parallel` is None, serial runs use up to one process per available core. Other engines start their own
     processes, so their runs are executed one at a time.
     """
-    keys = [lane_key(one) if lanes else None for one in scenarios]
-    own = all(one.engine.kind == "serial" for one in scenarios)
-    count = count_worker_processes(parallel, sum(one.rounds for one in scenarios), own=own)
-    kin: dict[Hashable, list[int]] = {}
-    for place, key in enumerate(keys):
-        kin.setdefault((place,) if key is None else key, []).append(place)
+    keys = [lane_key(scenario) if lanes else None for scenario in scenarios]
+    is_serial = all(scenario.engine.kind == "serial" for scenario in scenarios)
+    count = count_worker_processes(parallel, sum(scenario.rounds for scenario in scenarios), own=is_serial)
+    compatible: dict[Hashable, list[int]] = {}
+    for index, key in enumerate(keys):
+        compatible.setdefault((index,) if key is None else key, []).append(index)
     groups: list[tuple[int, ...]] = []
-    for places in kin.values():
+    for indices in compatible.values():
         # Keep runs with the same seed together, so that their data is loaded once.
-        places.sort(key=lambda place: (scenarios[place].seed, place))
-        # the number of processes for this kind of run
-        among = min(count, ceil(PIECES * count * len(places) / len(scenarios)))
-        parts = min(len(places), among * ceil(len(places) / (most * among)))
-        cuts = [round(part * len(places) / parts) for part in range(parts + 1)]
-        groups += [tuple(places[first:last]) for first, last in pairwise(cuts)]
+        indices.sort(key=lambda index: (scenarios[index].seed, index))
+        # These compatible runs are divided among this many processes.
+        num_processes = min(count, ceil(PIECES * count * len(indices) / len(scenarios)))
+        parts = min(len(indices), num_processes * ceil(len(indices) / (most * num_processes)))
+        cuts = [round(part * len(indices) / parts) for part in range(parts + 1)]
+        groups += [tuple(indices[first:last]) for first, last in pairwise(cuts)]
     groups.sort(key=lambda group: group[0])
     return StreamAssignment(tuple(groups), max(1, min(count, len(groups))))
 
 
-def run_together(runs: Mapping[int, Suspendable[RunResult]], done: Done) -> None:
-    """Advance runs together until all have finished, and call `done` with each run's index and result.
+def run_together(runs: Mapping[int, Suspendable[RunResult]], on_result: Done) -> None:
+    """Execute several runs round by round with shared training batches, and pass each result to `on_result`.
 
     Runs start in order, as many at a time as fit in `MEMORY_BUDGET_BYTES`, and always at least one.
 
-    Raises Stopped after a signal, once all started runs have been saved.
+    Raises
+    ------
+    Stopped : a signal arrived. All started runs have been saved.
     """
     # Imported here, because it loads torch, which a process that only dispatches runs does not need.
     from fedsim.study.batched_runs import RunGroup
 
     queue = deque(runs.items())
     while queue:
-        _ENDED.clear_above(MEMORY_BUDGET_BYTES // 4)
-        _ENDED.nbytes += RunGroup(done).run_all(queue, MEMORY_BUDGET_BYTES)
+        _GARBAGE.clear_above(MEMORY_BUDGET_BYTES // 4)
+        _GARBAGE.nbytes += RunGroup(on_result).run_all(queue, MEMORY_BUDGET_BYTES)

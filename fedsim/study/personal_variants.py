@@ -1,4 +1,4 @@
-"""Compare personalization methods (`--personal`): each method is a variant, and two baselines are always added."""
+"""Build the variants for `fedsim compare --personal`: one per personalization method, plus two baselines."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOCAL, FINETUNE = "local", "finetune"
 
 
 class PersonalVariant(AskedVariant):
-    """An entry of a comparison that was given with `--personal`."""
+    """A personalization method to compare, as a dict of scenario keys. It comes from the `--personal` option."""
 
     option = "--personal"
 
@@ -27,9 +27,9 @@ def add_personal_variants(
     methods: str | Iterable[str],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> tuple[Blocks | None, list[str | tuple[str, Any]]]:
-    """Return the entries of a comparison with the methods and baselines added, and the overrides to load it with.
+    """Add personalization methods and two baselines to the strategies of a comparison.
 
-    The overrides turn on per-client evaluation if the scenario does not.
+    Returns the extended list and the scenario overrides, which turn on per-client evaluation if it is off.
 
     Raises
     ------
@@ -38,10 +38,10 @@ def add_personal_variants(
     scenario = read_with_strategies(source, None, overrides)
     variants = build_personal_variants(methods)
     if scenario.personal is not None:
-        own = plain_value(scenario.personal)
+        configured = plain_value(scenario.personal)
         for variant in variants:  # The scenario's options, such as `private`, still hold for its own method.
-            if (variant["personal"] or {}).get("method") == own["method"]:
-                variant["personal"] = own | variant["personal"]
+            if (variant["personal"] or {}).get("method") == configured["method"]:
+                variant["personal"] = configured | variant["personal"]
         if strategies is None and scenario.compare is None and not (scenario.origin and scenario.origin.variants):
             # The scenario's own entry is named after its strategy, so it must not be personalized.
             overrides = [*overrides, "personal=null"]
@@ -51,9 +51,9 @@ def add_personal_variants(
 
 
 def build_personal_variants(methods: str | Iterable[str]) -> list[AskedVariant]:
-    """Return the entries of a comparison for methods written as `name:option=value,...`, followed by the baselines.
+    """Return a scenario variant for each personalization method, plus the baselines `local` and `finetune`.
 
-    A baseline that is listed, for example to set its options, is not added again.
+    Methods are written as `name:option=value,...`. A baseline that is listed, to set its options, is not added again.
 
     >>> [variant["name"] for variant in build_personal_variants("ditto:proximal_mu=0.1,finetune:epochs=3")]
     ['ditto:proximal_mu=0.1', 'finetune:epochs=3', 'local']

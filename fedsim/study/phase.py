@@ -47,21 +47,21 @@ Say = Callable[[str], None]
 
 
 def read_family(source: Any, family: Blocks | None, overrides: Sequence[str | tuple[str, Any]]) -> Scenario:
-    """Load a scenario with the diagram's strategies under `compare:`.
+    """Load the scenario for `fedsim phase`, with the strategies to compare listed under `compare:`.
 
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     try:
-        found = read_with_strategies(source, family, overrides)
-        variants = found.origin.variants if found.origin is not None else ()
-        if found.compare is None and not variants:
-            found = read_with_strategies(source, FAMILY, overrides)
+        scenario = read_with_strategies(source, family, overrides)
+        variants = scenario.origin.variants if scenario.origin is not None else ()
+        if scenario.compare is None and not variants:
+            scenario = read_with_strategies(source, FAMILY, overrides)
     except ScenarioError as error:
         raise _rename_options(error, {"--strategies": "--family"}) from None
     if variants:
         text = "which changes the setting; a phase diagram compares only strategies"
         raise ScenarioError(f"--family: {variants[0].name} is a variant, {text}")
-    return found
+    return scenario
 
 
 @dataclass(frozen=True)
@@ -75,24 +75,24 @@ class _PhaseRunner:
     signals: StopSignals
     say: Say | None
 
-    def run_all(self, plan: Sequence[PlannedRun], what: str) -> list[RunResult]:
+    def run_all(self, plan: Sequence[PlannedRun], stage: str) -> list[RunResult]:
         """Execute the runs that have not finished yet, and return the results of all runs."""
-        found, jobs = split_finished_runs(self.folder, plan, overwrite=self.overwrite)
+        results, jobs = split_finished_runs(self.folder, plan, overwrite=self.overwrite)
         if self.say is not None:
-            self.say(f"{what}: {len(plan)} runs" + (f", {len(found)} finished before" if found else ""))
+            self.say(f"{stage}: {len(plan)} runs" + (f", {len(results)} finished before" if results else ""))
 
-        def done(place: int, outcome: RunResult) -> None:
-            found[place] = outcome
+        def record(index: int, outcome: RunResult) -> None:
+            results[index] = outcome
             # Report progress at every 10%.
-            if self.say is not None and len(found) * 10 // len(plan) > (len(found) - 1) * 10 // len(plan):
-                self.say(f"{what}: {len(found)} of {len(plan)}")
+            if self.say is not None and len(results) * 10 // len(plan) > (len(results) - 1) * 10 // len(plan):
+                self.say(f"{stage}: {len(results)} of {len(plan)}")
 
-        run_all(jobs, self.parallel, lanes=self.lanes, signals=self.signals, done=done, here=True, say=self.say)
-        empty = [str(one.summary["empty"]) for one in found.values() if "empty" in one.summary]
+        run_all(jobs, self.parallel, lanes=self.lanes, signals=self.signals, done=record, here=True, say=self.say)
+        empty = [str(result.summary["empty"]) for result in results.values() if "empty" in result.summary]
         if self.say is not None:
-            for why in dict.fromkeys(empty):
-                self.say(f"{what}: {empty.count(why)} of {len(plan)} runs trained nothing: {why}")
-        return [found[place] for place in range(len(plan))]
+            for reason in dict.fromkeys(empty):
+                self.say(f"{stage}: {empty.count(reason)} of {len(plan)} runs trained nothing: {reason}")
+        return [results[index] for index in range(len(plan))]
 
 
 def phase(
@@ -111,7 +111,9 @@ def phase(
     signals: StopSignals | None = None,
     say: Say | None = None,
 ) -> PhaseMap:
-    """Find the strategy with the smallest update error in each cell of a grid, and test the borders by training.
+    """Find the strategy with the smallest update error in each setting of a 2-D grid.
+
+    Where neighboring settings have different best strategies, both are trained to test the prediction.
 
     Parameters
     ----------
@@ -119,9 +121,9 @@ def phase(
     x, y : the two axes.
     seeds : at least two seeds.
     updates : the error is that of the mean of this many updates. None means the run's number of rounds.
-    probes : the number of probes along each trajectory.
+    probes : how many times bias and variance are estimated during each run.
     trials : the maximum number of border pairs to test by training. None tests all.
-    out, parallel, lanes, overwrite, signals, say : see `fedsim.study.compare.compare`.
+    out, parallel, lanes, overwrite, signals, on_progress : the execution options, as in `compare`.
 
     Raises
     ------
@@ -136,72 +138,77 @@ def phase(
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
     x, y = refine_axis(x, scenario), refine_axis(y, scenario)
     rules = _relabel_strategies(get_compared_entries(scenario))
-    places = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
-    worlds = _build_cell_scenarios(scenario, x, y, places, tuple(rules.values()), probes)
+    positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
+    settings = _build_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
     plan = [
-        PlannedRun.from_scenario(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(world, seed=seed))
-        for (column, row), world in worlds.items()
+        PlannedRun.from_scenario(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(setting, seed=seed))
+        for (column, row), setting in settings.items()
         for seed in seeds
     ]
     with lock_study_folder(out, f"phase-{slug(scenario.name)}", plan, first=plan) as folder:
-        runs = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), say)
-        ended = runs.run_all(plan, "trajectories")
-        named = dict(zip(rules, build_tags(list(rules.values())), strict=True))
+        runner = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), say)
+        results = runner.run_all(plan, "trajectories")
+        tags = dict(zip(rules, build_tags(list(rules.values())), strict=True))
         cells = []
-        for number, ((column, row), world) in enumerate(worlds.items()):
-            mine = ended[number * len(seeds) : (number + 1) * len(seeds)]
-            errors = _read_errors(mine, named)
-            cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or world.rounds))
-        failed = _select_failed_runs(ended)
-        found = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
-        write(found)  # save the diagram now, in case the border trials are interrupted
+        for number, ((column, row), setting) in enumerate(settings.items()):
+            cell_results = results[number * len(seeds) : (number + 1) * len(seeds)]
+            errors = _read_errors(cell_results, tags)
+            cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds))
+        failed = _select_failed_runs(results)
+        phase_map = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
+        write(phase_map)  # Save the map now, in case the border trials are interrupted.
         pairs = _select_evenly(find_border_cells(cells), trials)
         if pairs:
-            plain = {place: replace(world, probe=None) for place, world in worlds.items()}
-            tried, others = _run_border_trials(runs, pairs, plain, rules, seeds)
-            found = replace(found, trials=tuple(tried), failed=(*found.failed, *_select_failed_runs(others)))
-            write(found)
-    return found
+            plain = {index: replace(setting, probe=None) for index, setting in settings.items()}
+            validations, trial_results = _run_border_trials(runner, pairs, plain, rules, seeds)
+            phase_map = replace(
+                phase_map, trials=tuple(validations), failed=(*phase_map.failed, *_select_failed_runs(trial_results))
+            )
+            write(phase_map)
+    return phase_map
 
 
 def _build_cell_scenarios(
     scenario: Scenario,
     x: PhaseAxis,
     y: PhaseAxis,
-    places: Sequence[tuple[int, int]],
+    positions: Sequence[tuple[int, int]],
     rules: Sequence[Any],
     probes: int,
 ) -> dict[tuple[int, int], Scenario]:
-    """Return the scenario of each grid cell, with the probe enabled.
+    """Return the scenario for each cell of a phase map's grid, with bias and variance estimation turned on.
 
     Raises ScenarioError with the first problem of each key.
     """
     family = [plain_value(rule) for rule in rules]
-    found: dict[tuple[int, int], Scenario] = {}
+    scenarios: dict[tuple[int, int], Scenario] = {}
     problems: dict[tuple[str, str], Problem] = {}
-    apart: dict[str, Any] = dict.fromkeys(OF_A_STUDY)
-    for column, row in places:
-        here = [(x.key, x.values[column]), (y.key, y.values[row])]
+    no_study_sections: dict[str, Any] = dict.fromkeys(OF_A_STUDY)
+    for column, row in positions:
+        axis_values = [(x.key, x.values[column]), (y.key, y.values[row])]
         try:
-            world = override(scenario, [*here, ("probe", {"every": 1, "draws": DRAWS, "family": family})])
+            setting = override(scenario, [*axis_values, ("probe", {"every": 1, "draws": DRAWS, "family": family})])
         except ScenarioError as error:
-            names = {f"--set {key}=": f"{option} {key}=" for option, (key, _) in zip(("--x", "--y"), here, strict=True)}
+            names = {
+                f"--set {key}=": f"{option} {key}="
+                for option, (key, _) in zip(("--x", "--y"), axis_values, strict=True)
+            }
             renamed_error = _rename_options(error, names | {"--set compare=": "--family", "--set probe=": "--family"})
             # Reversed, so that the first problem of each key is kept.
             problems.update({(p.file.partition("=")[0], p.key): p for p in reversed(renamed_error.problems)} | problems)
             continue
-        assert world.probe is not None, "the override above enables the probe"
-        found[column, row] = replace(
-            world,
+        assert setting.probe is not None, "the override above enables the probe"
+        scenarios[column, row] = replace(
+            setting,
             name=f"{scenario.name[:120]}: {x.key}={x.values[column]}, {y.key}={y.values[row]}"[:200],
-            probe=replace(world.probe, every=max(1, world.rounds // probes)),
-            evaluate=replace(world.evaluate, every=world.rounds),  # only the final value is used
-            stop=None,  # a run that ended early would lack probes
-            **apart,
+            probe=replace(setting.probe, every=max(1, setting.rounds // probes)),
+            evaluate=replace(setting.evaluate, every=setting.rounds),  # Only the final value is used.
+            stop=None,  # A run that ended early would lack probes.
+            **no_study_sections,
         )
     if problems:
         raise ScenarioError(list(problems.values()))
-    return found
+    return scenarios
 
 
 def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
@@ -211,19 +218,21 @@ def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
     >>> list(_relabel_strategies({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
     ['fedstale:beta=0.5', 'fedstale:beta=1']
     """
-    found = {}
+    relabeled = {}
     for name, rule in rules.items():
-        kin = [other for other in rules.values() if type(other) is type(rule)]
+        same_class = [other for other in rules.values() if type(other) is type(rule)]
         differ = [
-            f.name for f in fields(rule) if f.init and any(getattr(o, f.name) != getattr(rule, f.name) for o in kin)
+            f.name
+            for f in fields(rule)
+            if f.init and any(getattr(o, f.name) != getattr(rule, f.name) for o in same_class)
         ]
-        plain = name == rule.name and len(differ) == 1
-        found[f"{name}:{differ[0]}={format_axis_value(getattr(rule, differ[0]))}" if plain else name] = rule
-    return found
+        needs_option = name == rule.name and len(differ) == 1
+        relabeled[f"{name}:{differ[0]}={format_axis_value(getattr(rule, differ[0]))}" if needs_option else name] = rule
+    return relabeled
 
 
 def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Rewrite an error to use the option names of `fedsim phase`. A name that ends in `=` keeps the value after it."""
+    """Return a scenario error that names the options of `fedsim phase`. A name that ends in `=` keeps its value."""
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
 
@@ -239,26 +248,26 @@ def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioE
     )
 
 
-def _read_errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[str, UpdateErrors]:
+def _read_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateErrors]:
     """Return each strategy's squared bias and variance in one cell, relative to the full-participation update.
 
     Closed-form values are used where they exist.
     """
-    bias2, variance = (np.full((len(named), len(runs)), np.nan) for _ in range(2))
+    bias2, variance = (np.full((len(tags), len(runs)), np.nan) for _ in range(2))
     for seed, run in enumerate(runs):
-        if run.exit_code:  # a failed run's entries stay NaN
+        if run.exit_code:  # The entries of a failed run stay NaN.
             continue
         sums = _sum_probes(run)
-        for place, tag in enumerate(named.values()):
+        for index, tag in enumerate(tags.values()):
             for into, name in ((bias2, "probe_bias2"), (variance, "probe_variance")):
                 total = sums.get(f"{name}_exact.{tag}", sums.get(f"{name}.{tag}", np.nan))
-                into[place, seed] = total / sums["probe_full"]
-    return {label: UpdateErrors(bias2[place], variance[place]) for place, label in enumerate(named)}
+                into[index, seed] = total / sums["probe_full"]
+    return {label: UpdateErrors(bias2[index], variance[index]) for index, label in enumerate(tags)}
 
 
 def _sum_probes(run: RunResult) -> Mapping[str, float]:
-    """Return each probe metric of a run, summed over the rounds."""
-    with suppress(OSError, SQLAlchemyError, StoreError):  # events that cannot be flushed are reported as missing below
+    """Return a run's estimates of bias and variance (its `probe_*` metrics), each summed over the rounds."""
+    with suppress(OSError, SQLAlchemyError, StoreError):  # Unwritten metrics are reported as missing below.
         deliver_spool(run.folder / SPOOL, store_of(run.folder, run.summary) or run.summary["store"])
     frame = load_run(run.folder)
     probed = frame[frame.metric.str.startswith("probe_")].groupby("metric").value.sum()
@@ -269,74 +278,74 @@ def _sum_probes(run: RunResult) -> Mapping[str, float]:
     return sums
 
 
-def _select_evenly(pairs: Sequence[Any], most: int | None) -> list[Any]:
-    """Select at most `most` pairs, evenly spread over the diagram."""
-    if most is None or len(pairs) <= most:
-        return list(pairs)
-    return [pairs[place] for place in np.linspace(0, len(pairs) - 1, most).round().astype(int)] if most else []
+def _select_evenly(items: Sequence[Any], limit: int | None) -> list[Any]:
+    """Return at most `limit` items at evenly spaced positions of a list, or all items if `limit` is None."""
+    if limit is None or len(items) <= limit:
+        return list(items)
+    return [items[index] for index in np.linspace(0, len(items) - 1, limit).round().astype(int)] if limit else []
 
 
-def build_full_participation_scenario(world: Scenario) -> Scenario:
-    """Return the reference scenario for a cell: FedAvg with full participation and no failures."""
-    rule = FedAvg(weights=world.strategy.weights)
-    return replace(world, participation=Full(), devices=None, faults=None, strategy=rule)
+def build_full_participation_scenario(setting: Scenario) -> Scenario:
+    """Return a copy of a scenario that runs FedAvg with full participation and no failures, as a reference."""
+    rule = FedAvg(weights=setting.strategy.weights)
+    return replace(setting, participation=Full(), devices=None, faults=None, strategy=rule)
 
 
 def _run_border_trials(
-    runs: _PhaseRunner,
+    runner: _PhaseRunner,
     pairs: Sequence[tuple[PhaseCell, str, str]],
-    worlds: Mapping[tuple[int, int], Scenario],
+    settings: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
 ) -> tuple[list[BorderValidation], list[RunResult]]:
-    """Train both strategies of each pair, and the full-participation reference, on all seeds."""
+    """Test a phase map by training: in each border cell, run both competing strategies and full participation."""
     plan: dict[str, PlannedRun] = {}
 
-    def planned(words: str, scenario: Scenario) -> list[str]:
+    def add_runs(label_prefix: str, scenario: Scenario) -> list[str]:
         """Add one run per seed, unless it is already planned, and return the runs' keys."""
         keys = []
         for seed in seeds:
-            one = PlannedRun.from_scenario(f"{words}-seed{seed}", replace(scenario, seed=seed))
-            keys.append(run_key(one.scenario))
-            plan.setdefault(keys[-1], one)
+            run = PlannedRun.from_scenario(f"{label_prefix}-seed{seed}", replace(scenario, seed=seed))
+            keys.append(run_key(run.scenario))
+            plan.setdefault(keys[-1], run)
         return keys
 
-    asked = []
+    keys_by_pair = []
     for cell, better, other in pairs:
-        world = worlds[cell.column, cell.row]
+        setting = settings[cell.column, cell.row]
         both = [
-            planned(f"{cell.x}-{cell.y}-{label}", with_strategy(world, rules[label], label))
+            add_runs(f"{cell.x}-{cell.y}-{label}", with_strategy(setting, rules[label], label))
             for label in (better, other)
         ]
-        asked.append((planned("everybody", build_full_participation_scenario(world)), both))
-    ended = dict(zip(plan, runs.run_all(list(plan.values()), "trials at the borders"), strict=True))
-    found = []
-    for (cell, better, other), (full_keys, both) in zip(pairs, asked, strict=True):
-        names = _trainable_names(worlds[cell.column, cell.row])
-        targets = [_load_final_model(ended[key], names) for key in full_keys]
+        keys_by_pair.append((add_runs("everybody", build_full_participation_scenario(setting)), both))
+    results = dict(zip(plan, runner.run_all(list(plan.values()), "trials at the borders"), strict=True))
+    validations = []
+    for (cell, better, other), (full_keys, both) in zip(pairs, keys_by_pair, strict=True):
+        names = _list_trainable_names(settings[cell.column, cell.row])
+        targets = [_load_final_model(results[key], names) for key in full_keys]
         distances, losses = [], []
         for keys in both:
-            models = [_load_final_model(ended[key], names) for key in keys]
+            models = [_load_final_model(results[key], names) for key in keys]
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))
-            losses.append(np.array([float(ended[key].final.get("test_loss", np.nan)) for key in keys]))
-        found.append(BorderValidation(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
-    return found, list(ended.values())
+            losses.append(np.array([float(results[key].final.get("test_loss", np.nan)) for key in keys]))
+        validations.append(BorderValidation(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
+    return validations, list(results.values())
 
 
-def _trainable_names(world: Scenario) -> frozenset[str] | None:
+def _list_trainable_names(setting: Scenario) -> frozenset[str] | None:
     """Return the names of a custom model's trainable parameters and buffers. None means all arrays."""
-    if not world.model.brought:
+    if not setting.model.brought:
         return None
-    layout = build(world).trainer.layout
+    layout = build(setting).trainer.layout
     return frozenset(layout.names + layout.buffers.names)
 
 
 def _load_final_model(run: RunResult, names: frozenset[str] | None) -> Vector:
     """Return a run's final parameters with the given `names` as one vector, or NaN if the run failed."""
     if run.exit_code:
-        return np.full(1, np.nan)  # broadcasts to any length, so every distance from it is NaN
-    with np.load(run.folder / "params.npz") as held:
-        return np.concatenate([held[name].ravel() for name in sorted(names or held.files)]).astype(np.float64)
+        return np.full(1, np.nan)  # This broadcasts to any length, so every distance from it is NaN.
+    with np.load(run.folder / "params.npz") as arrays:
+        return np.concatenate([arrays[name].ravel() for name in sorted(names or arrays.files)]).astype(np.float64)
 
 
 def _select_failed_runs(runs: Sequence[RunResult]) -> tuple[RunResult, ...]:

@@ -32,7 +32,7 @@ VALUE_BYTES, NUM_VALUES = 60, 27
 
 @dataclass(frozen=True)
 class CohortSizes:
-    """The expected cohort size, its range over the sampled rounds, and the frequency of empty rounds."""
+    """How many clients take part per round: the expected number, the observed range, and how often none does."""
 
     expected: float
     smallest: int
@@ -40,12 +40,12 @@ class CohortSizes:
     rounds: int
     empty: float
     exact: bool
-    """Whether `empty` is an exact probability, rather than the fraction of sampled rounds."""
+    """Whether `empty_probability` is exact, and not just the fraction of empty rounds in a sample."""
 
 
 @dataclass(frozen=True)
 class ResourceRequirement:
-    """One resource requirement: `count` bytes in `place` (ram, disk or object store), with a note on the formula."""
+    """The bytes of RAM, disk or Ray object store that one part of a run needs, with a note on the calculation."""
 
     name: str
     count: int
@@ -55,7 +55,7 @@ class ResourceRequirement:
 
 @dataclass(frozen=True)
 class TrialTimings:
-    """Timings of a short trial run in seconds: startup, a round (median and extremes), an evaluation and a probe."""
+    """The seconds that a short trial run took to start, run a round, evaluate, and estimate bias and variance."""
 
     rounds: int
     startup_s: float
@@ -68,7 +68,7 @@ class TrialTimings:
 
 @dataclass(frozen=True)
 class RunEstimate:
-    """The estimated resources and duration of a run. `free` holds the available bytes in each place."""
+    """The result of `fedsim plan`: a run's estimated cohort sizes, memory, disk space and duration."""
 
     scenario: Scenario
     num_clients: int
@@ -80,7 +80,7 @@ class RunEstimate:
 
     @property
     def values(self) -> dict[str, Sourced]:
-        """Every value of the resolved scenario, with its source."""
+        """Every setting of the scenario by dotted key, with its source: a file, an override or the default."""
         return sources(self.scenario)
 
     @property
@@ -97,35 +97,35 @@ class RunEstimate:
         rare = self.evaluations * self.speed.evaluate_s + probes * self.speed.probe_s
         return self.speed.startup_s + self.scenario.rounds * self.speed.round_s + rare
 
-    def get_required_bytes(self, place: str) -> int:
-        """Return the bytes needed in a place: `ram`, `disk` or `object store`."""
-        return sum(need.count for need in self.needs if need.place == place)
+    def get_required_bytes(self, resource: str) -> int:
+        """Return the total bytes that the run needs of one resource: `ram`, `disk` or `object store`."""
+        return sum(need.count for need in self.needs if need.place == resource)
 
     def check(self) -> None:
-        """Check that the run fits on this machine.
+        """Check that this machine has enough memory and disk space for the run.
 
         Raises
         ------
-        CapacityError : it does not. The message lists each exhausted resource and its largest use.
+        CapacityError : a resource is too small. The message names the resource and its largest use.
         """
         lines = []
-        for place, free in self.free.items():
-            if self.get_required_bytes(place) > HEADROOM * free:
-                most = max((need for need in self.needs if need.place == place), key=lambda need: need.count)
+        for resource, free in self.free.items():
+            if self.get_required_bytes(resource) > HEADROOM * free:
+                largest = max((need for need in self.needs if need.place == resource), key=lambda need: need.count)
                 lines.append(
-                    f"{place}: {format_bytes(self.get_required_bytes(place))} needed, {format_bytes(free)} free; "
+                    f"{resource}: {format_bytes(self.get_required_bytes(resource))} needed, {format_bytes(free)} free; "
                     "the largest use is "
-                    f"{most.name}: {format_bytes(most.count)} ({most.note})"
+                    f"{largest.name}: {format_bytes(largest.count)} ({largest.note})"
                 )
         if lines:
-            help_ = "try fewer clients, a smaller model, `memory: {tier: disk}` or `memory: {dtype: bfloat16}`"
-            raise CapacityError("\n".join(["this run does not fit on this machine", *lines, help_]))
+            advice = "try fewer clients, a smaller model, `memory: {tier: disk}` or `memory: {dtype: bfloat16}`"
+            raise CapacityError("\n".join(["this run does not fit on this machine", *lines, advice]))
 
 
 def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     """Estimate a run's resources, and time `probe_rounds` trial rounds in a temporary folder.
 
-    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `RunEstimate.check` reports what does not fit.
+    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `check_capacity` reports what does not fit.
 
     Raises
     ------
@@ -137,7 +137,7 @@ def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
         # Ray's object store takes 30% of RAM, limited by the available shared memory.
         free["object store"] = min(free_shared(), int(0.3 * free["ram"]))
     cohorts = estimate_cohort_sizes(experiment)
-    made = RunEstimate(
+    estimate = RunEstimate(
         scenario=scenario,
         num_clients=experiment.population.num_clients,
         num_parameters=experiment.trainer.layout.size,
@@ -145,27 +145,27 @@ def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
         needs=tuple(list_requirements(experiment, cohorts)),
         free=free,
     )
-    fits = all(made.get_required_bytes(place) <= HEADROOM * available for place, available in free.items())
-    return replace(made, speed=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else made
+    fits = all(estimate.get_required_bytes(resource) <= HEADROOM * available for resource, available in free.items())
+    return replace(estimate, speed=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else estimate
 
 
 def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
-    """Summarize the participation schedule, ignoring clients lost to deadlines or crashes."""
+    """Estimate how many clients take part per round, ignoring clients that miss a deadline or crash."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
     if experiment.scenario.buffered is not None:
         sizes = _summarize_arrivals(experiment).sizes
         return CohortSizes(
             float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
         )
-    found = summarize_process(experiment.process, rounds)
-    p = found.probabilities
+    summary = summarize_process(experiment.process, rounds)
+    p = summary.probabilities
     return CohortSizes(
-        expected=float(found.sizes.mean() if p is None else p.sum()),
-        smallest=int(found.sizes.min()),
-        largest=int(found.sizes.max()),
+        expected=float(summary.sizes.mean() if p is None else p.sum()),
+        smallest=int(summary.sizes.min()),
+        largest=int(summary.sizes.max()),
         rounds=rounds,
-        empty=float((found.sizes == 0).mean()) if found.empty_probability is None else found.empty_probability,
-        exact=found.empty_probability is not None,
+        empty=float((summary.sizes == 0).mean()) if summary.empty_probability is None else summary.empty_probability,
+        exact=summary.empty_probability is not None,
     )
 
 
@@ -177,21 +177,21 @@ def _summarize_arrivals(experiment: Experiment) -> ScheduleSummary:
     )
 
 
-def _find_needs_in_flight(experiment: Experiment) -> Iterator[ResourceRequirement]:
+def _list_async_requirements(experiment: Experiment) -> Iterator[ResourceRequirement]:
     """Yield the memory that an asynchronous run needs for the client jobs that are still in progress."""
     if experiment.scenario.buffered is None:
         return
-    found, layout = _summarize_arrivals(experiment), experiment.trainer.layout
-    sampled = f"at most, in the first {len(found.sizes):,} steps"
-    note = f"{found.most_versions:,} versions x {4 * layout.total:,} bytes {sampled}"
-    yield ResourceRequirement("model versions", found.most_versions * 4 * layout.total, "ram", note)
+    summary, layout = _summarize_arrivals(experiment), experiment.trainer.layout
+    sampled = f"at most, in the first {len(summary.sizes):,} steps"
+    note = f"{summary.most_versions:,} versions x {4 * layout.total:,} bytes {sampled}"
+    yield ResourceRequirement("model versions", summary.most_versions * 4 * layout.total, "ram", note)
     if experiment.trainer.plan.lane > 1:
-        note = f"{found.most_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
-        yield ResourceRequirement("updates in flight", found.most_jobs * 4 * layout.size, "ram", note)
+        note = f"{summary.most_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
+        yield ResourceRequirement("updates in flight", summary.most_jobs * 4 * layout.size, "ram", note)
 
 
 def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[ResourceRequirement]:
-    """Yield the run's resource needs beyond what is already loaded (the data, the model and this process)."""
+    """Yield the memory and disk space that a run needs in addition to its loaded data, model and process."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
     rule, need = scenario.strategy, estimate_client_state(experiment, Path.cwd())
@@ -201,17 +201,17 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
             "server state", sum(array.nbytes for array in state.values()), "ram", f"of {scenario.strategy.name}"
         )
     if isinstance(rule, Gossip):
-        each = f"{population.num_clients:,} clients x {4 * size:,} bytes"
-        place = "ram" if need is None else need.tier
-        yield ResourceRequirement("models of the nodes", 4 * size * population.num_clients, place, each)
+        size_note = f"{population.num_clients:,} clients x {4 * size:,} bytes"
+        resource = "ram" if need is None else need.tier
+        yield ResourceRequirement("client models", 4 * size * population.num_clients, resource, size_note)
     else:
         yield ResourceRequirement(
-            "sums of a round", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64"
+            "aggregated updates", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64"
         )
     if need is not None:
         note = f"{need.clients:,} participating clients x {need.each:,} bytes"
-        yield ResourceRequirement("client memories", need.total, need.tier, note)
-    in_flight = list(_find_needs_in_flight(experiment))
+        yield ResourceRequirement("stored client state", need.total, need.tier, note)
+    in_flight = list(_list_async_requirements(experiment))
     yield from in_flight
     if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
         hosts = scenario.hosts_for(population.num_clients)
@@ -220,17 +220,15 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
         yield ResourceRequirement(
             "host processes", count * base, "ram", f"{count} x {format_bytes(base)}, the size of this process"
         )
-        yield ResourceRequirement("data, once for all hosts", data, "object store", "shared without a copy")
+        yield ResourceRequirement("training data", data, "object store", "one copy for all hosts")
         yield ResourceRequirement(
             "parameters in transit", 2 * 4 * size, "object store", "the current and the previous round"
         )
     stored = int(scenario.rounds * (VALUE_BYTES * NUM_VALUES + 8 * cohorts.expected))
-    yield ResourceRequirement(
-        "measurements", stored, "disk", f"{scenario.rounds:,} rounds in the database and rounds.csv"
-    )
+    yield ResourceRequirement("metrics", stored, "disk", f"{scenario.rounds:,} rounds in the database and rounds.csv")
     if scenario.checkpoint is not None:
-        held = 0 if need is None else need.total
-        each_bytes = 4 * size + held + sum(one.count for one in in_flight)
+        state_bytes = 0 if need is None else need.total
+        each_bytes = 4 * size + state_bytes + sum(requirement.count for requirement in in_flight)
         # One extra, because the oldest checkpoint is deleted only after the new one is complete.
         note = f"{scenario.checkpoint.keep + 1} x {format_bytes(each_bytes)}"
         yield ResourceRequirement("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)
@@ -249,20 +247,20 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
         # Probe once, after the warm-up round.
         probe=None if scenario.probe is None else replace(scenario.probe, every=max(2, rounds)),
     )
-    collected = _MetricCollector()
+    collector = _MetricCollector()
     with tempfile.TemporaryDirectory(prefix="fedsim-plan-") as folder:
-        run = execute(short, out=Path(folder) / "run", sinks=[collected], data=experiment.data)
-    seconds = collected.get_values("round_s")
+        run = execute(short, out=Path(folder) / "run", sinks=[collector], data=experiment.data)
+    seconds = collector.get_values("round_s")
     steady = seconds[1:] or seconds
-    beside = collected.get_values("record_s")
+    record_seconds = collector.get_values("record_s")
     return TrialTimings(
         rounds=len(seconds),
         startup_s=float(run.summary["timing"]["startup_s"]),
-        round_s=median(steady) + median(beside or [0.0]),
+        round_s=median(steady) + median(record_seconds or [0.0]),
         fastest_s=min(steady),
         slowest_s=max(steady),
-        evaluate_s=min(collected.get_values("evaluate_s"), default=0.0),
-        probe_s=max(collected.get_values("probe_s"), default=0.0),
+        evaluate_s=min(collector.get_values("evaluate_s"), default=0.0),
+        probe_s=max(collector.get_values("probe_s"), default=0.0),
     )
 
 
@@ -276,5 +274,5 @@ class _MetricCollector(Sink):
         self._values += [event.values for event in events if isinstance(event, RoundDone | Evaluated)]
 
     def get_values(self, metric: str) -> list[float]:
-        """Return every value of a metric, in order."""
+        """Return all values of a metric that the trial run reported, in order."""
         return [values[metric] for values in self._values if metric in values]

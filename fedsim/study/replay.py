@@ -23,7 +23,9 @@ from fedsim.study.verify import KnownState, VerificationResult
 
 
 def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
-    """Replay a finished run from its scalars and compare the final parameters. The run folder is not modified.
+    """Rebuild a zeroth-order run's model from the scalars in scalars.csv, and compare it with the stored model.
+
+    No client trains, and the run folder is not modified.
 
     Raises
     ------
@@ -35,11 +37,11 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
         text = "cannot be replayed, because its clients send vectors instead of scalars; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
     if past.scenario.buffered is not None:
-        text = "cannot be replayed, because its scalars do not name their model versions; remove --replay-scalars"
+        text = "cannot be replayed, because it used a buffered (asynchronous) server; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
     last, digest = int(summary.get("rounds") or 0), summary.get("params_sha256")
     if not last or not digest:
-        raise ScenarioError(f"{folder}: nothing to verify, the run has not finished a round")
+        raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
     if rounds is not None and rounds < last:
         raise ScenarioError(f"{folder}: a replay must cover all {last} rounds from the start; remove --rounds")
     try:
@@ -48,14 +50,14 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
     with accepting_stored_input(old_release=past.is_old):
         experiment = replace(build(past.scenario, None, past.inputs), recorded=recorded)
-    now = params_sha256(_replay_rounds(experiment, last))
-    differences = () if now == digest else (f"params_sha256: was {digest}, is {now}",)
-    how = f"replayed from {len(recorded)} lines of {SCALARS}"
-    return VerificationResult(KnownState(0), KnownState(last, None, digest), ("parameters",), differences, how=how)
+    replayed_digest = params_sha256(_replay_rounds(experiment, last))
+    differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
+    method = f"replayed from {len(recorded)} lines of {SCALARS}"
+    return VerificationResult(KnownState(0), KnownState(last, None, digest), ("parameters",), differences, how=method)
 
 
 def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
-    """Return the model after replaying `rounds` rounds of recorded scalars."""
+    """Return the global model after applying the zeroth-order updates recorded for the first `rounds` rounds."""
     strategy = experiment.strategy(experiment.environment())
     strategy.begin(experiment.trainer.create_initial_model())
     grid = SerialGrid(experiment.host_plan(), experiment.data, experiment.num_nodes)

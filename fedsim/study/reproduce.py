@@ -1,4 +1,4 @@
-"""Reproduce a paper's experiment: run the comparison in its card, and test each of its claims."""
+"""Reproduce a paper's experiment from a card, which is a scenario file that also lists the paper's claims."""
 
 from __future__ import annotations
 
@@ -35,69 +35,68 @@ from fedsim.system.signals import StopSignals
 
 
 def list_builtin_cards() -> dict[str, Path]:
-    """Return the paths of the built-in cards by name."""
+    """Return the paths of the paper reproductions (cards) that come with fedsim, by name."""
     folder = Path(str(files("fedsim.cards")))
     return {path.stem: path for path in sorted(folder.glob("*.yaml"))}
 
 
-def find_card(word: str) -> Path:
-    """Return the path of a card, given the name of a built-in card or a file path."""
-    path = Path(word)
+def find_card(name_or_path: str) -> Path:
+    """Return the file of a paper reproduction (card), given a built-in card's name or a file path."""
+    path = Path(name_or_path)
     if path.suffix in (".yaml", ".yml") or os.path.isfile(path):
         return path
     known = list_builtin_cards()
-    if word not in known:
-        raise ScenarioError(
-            f"there is no card {word!r}{did_you_mean(word, known)}; `fedsim reproduce --list` lists the cards"
-        )
-    return known[word]
+    if name_or_path not in known:
+        hint = did_you_mean(name_or_path, known)
+        raise ScenarioError(f"there is no card {name_or_path!r}{hint}; `fedsim reproduce --list` lists the cards")
+    return known[name_or_path]
 
 
-def read_card(word: str, overrides: Overrides = (), *, quick: bool = False) -> Scenario:
-    """Load a card's scenario, or its quick version, and apply overrides. Both versions are validated.
+def read_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = False) -> Scenario:
+    """Load the scenario of a paper reproduction (card), or its short version for `--quick`, and apply overrides.
 
-    In a built-in card, relative input paths start at the working directory.
+    Both versions are validated. In a built-in card, relative input paths start at the working directory.
 
     Raises
     ------
     ScenarioError : the card is invalid, or a claim names an unknown strategy or a round that is not evaluated.
     """
-    path = find_card(word)
+    path = find_card(name_or_path)
     try:
-        return _read(path, overrides, quick)
+        return _load_and_check(path, overrides, quick)
     except ScenarioError as error:
-        about = read_about(path)[0]
-        if about is None or about.files is None:
+        card = read_about(path)[0]
+        if card is None or card.files is None:
             raise
-        hint = f"; this card asks for files: {' '.join(about.files.split())}"
+        hint = f"; this card needs data files that you provide: {' '.join(card.files.split())}"
         problems = [replace(p, message=p.message + hint * p.key.startswith("data")) for p in error.problems]
         raise ScenarioError(problems or str(error)) from error
 
 
-def _read(path: Path, overrides: Overrides, quick: bool) -> Scenario:
-    inside = path.parent in {one.parent for one in list_builtin_cards().values()}
-    here: list[str] = [f"folder={json.dumps(os.getcwd())}"] if inside else []
-    whole = load(path, [*here, *overrides])
-    if whole.card is None:
+def _load_and_check(path: Path, overrides: Overrides, quick: bool) -> Scenario:
+    is_builtin = path.parent in {builtin.parent for builtin in list_builtin_cards().values()}
+    folder_override: list[str] = [f"folder={json.dumps(os.getcwd())}"] if is_builtin else []
+    full = load(path, [*folder_override, *overrides])
+    if full.card is None:
         text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
-    small = override(quick_form(whole), overrides) if overrides else quick_form(whole)
+    short = override(quick_form(full), overrides) if overrides else quick_form(full)
     is_shortened = any(_format_override(option).partition("=")[0].strip() == "rounds" for option in overrides)
-    problems = dict.fromkeys([*_check_claims(whole, is_shortened), *_check_claims(small, is_shortened=True)])
+    problems = dict.fromkeys([*_check_claims(full, is_shortened), *_check_claims(short, is_shortened=True)])
     if problems:
         raise ScenarioError(list(problems))
-    return small if quick else whole
+    return short if quick else full
 
 
 def read_about(path: Path) -> tuple[Card | None, str]:
-    """Return a file's `card:` section, or None if it is invalid, and the name of its dataset.
+    """Return the `card:` section of a paper reproduction's file (None if it is invalid), and the dataset's name.
 
     Nothing else is read, so the data need not be available.
     """
     tree = read_scenario(path, ()).tree or MappingNode({}, SourceLocation(str(path)))
     node, data = find_node(tree, ("card",)), find_node(tree, ("data", "dataset"))
-    found = read(node, Card, ("card",), node.place, ValidationContext()) if isinstance(node, MappingNode) else INVALID
-    return (found if isinstance(found, Card) else None), str(to_plain_value(data)) if data is not None else ""
+    card = read(node, Card, ("card",), node.place, ValidationContext()) if isinstance(node, MappingNode) else INVALID
+    return (card if isinstance(card, Card) else None), str(to_plain_value(data)) if data is not None else ""
 
 
 def _check_claims(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
@@ -147,7 +146,7 @@ def _get_card(scenario: Scenario) -> Card:
 
 
 def reproduce(
-    word: str,
+    name_or_path: str,
     overrides: Overrides = (),
     *,
     quick: bool = False,
@@ -159,32 +158,32 @@ def reproduce(
     tell: Callable[[ComparedRun], None] | None = None,
     say: Callable[[str], None] | None = None,
 ) -> CardResult:
-    """Run a card, and write the verdicts on its claims, its curves and its report.
+    """Run a paper's experiment from its card file, test the paper's claims, and write the verdicts, plots and report.
 
     After an interruption, the same call continues and reuses the finished runs.
 
     Parameters
     ----------
-    word : the name of a built-in card, or the path of a card file.
+    name_or_path : the name of a built-in card, or the path of a card file.
     overrides : changes to the card's scenario. The result lists them.
     quick : whether to run the card's reduced version.
     seeds : a number or list of seeds to use instead of the card's.
     out : the output folder. The default is `runs/cards/NAME`.
-    overwrite, parallel, signals, tell, say : see `fedsim.study.compare.compare`.
+    overwrite, parallel, signals, on_result, on_progress : the execution options, as in `compare`.
 
     Raises
     ------
     ScenarioError : the card is invalid, or its data is missing.
     Stopped : the study was interrupted.
     """
-    scenario = read_card(word, overrides, quick=quick)
-    card, name = _get_card(scenario), find_card(word).stem
+    scenario = read_card(name_or_path, overrides, quick=quick)
+    card, name = _get_card(scenario), find_card(name_or_path).stem
     folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
-    chosen = seed_numbers(card.seeds if seeds is None else seeds, scenario.seed)
-    before, began = _read_hours_spent(folder), monotonic()
-    found = compare(
+    seed_list = seed_numbers(card.seeds if seeds is None else seeds, scenario.seed)
+    earlier_hours, began = _read_hours_spent(folder), monotonic()
+    comparison = compare(
         scenario,
-        seeds=chosen,
+        seeds=seed_list,
         out=folder,
         baseline=card.baseline,
         target=None if card.target is None else Target(card.target.metric, card.target.value),
@@ -196,18 +195,21 @@ def reproduce(
         tell=tell,
         say=say,
     )
-    trained = monotonic() - began if any(not one.outcome.recognised for one in found.entries) else 0.0
+    training_s = monotonic() - began if any(not entry.outcome.recognised for entry in comparison.entries) else 0.0
     # Include the time of earlier calls if their runs were reused.
-    kept = before if any(one.outcome.recognised for one in found.entries) else 0.0
-    changed = [*map(_format_override, overrides), *([] if seeds is None else [f"seeds {', '.join(map(str, chosen))}"])]
+    reused_hours = earlier_hours if any(entry.outcome.recognised for entry in comparison.entries) else 0.0
+    changed = [
+        *map(_format_override, overrides),
+        *([] if seeds is None else [f"seeds {', '.join(map(str, seed_list))}"]),
+    ]
     result = CardResult(
         name=name,
         card=card,
-        found=found,
+        found=comparison,
         quick=quick,
         changed=tuple(changed),
-        data=data_hashes(scenario, found),
-        hours=kept + trained / 3600,
+        data=data_hashes(scenario, comparison),
+        hours=reused_hours + training_s / 3600,
         cores=min(parallel or 10**6, count_usable_cores()),
     )
     write(result)
@@ -219,24 +221,24 @@ def _format_override(option: str | tuple[str, Any]) -> str:
 
 
 def _read_hours_spent(folder: Path) -> float:
-    """Return the hours already spent on the card in `folder`."""
+    """Return the running time in hours that an earlier `fedsim reproduce` recorded in `folder`, or 0."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         return float(read_result(folder)["hours"]["spent"])
     return 0.0
 
 
-def data_hashes(scenario: Scenario, found: Comparison) -> dict[str, str]:
-    """Return the SHA-256 of the data for each seed, and for each label and seed of variants with their own data."""
-    own = {
-        label: line.scenario
-        for label, line in get_compared_entries(scenario).items()
-        if isinstance(line, Variant) and line.scenario.data != scenario.data
+def data_hashes(scenario: Scenario, comparison: Comparison) -> dict[str, str]:
+    """Return the SHA-256 of the dataset for each seed. A variant with its own data has the key "LABEL SEED"."""
+    with_own_data = {
+        label: entry.scenario
+        for label, entry in get_compared_entries(scenario).items()
+        if isinstance(entry, Variant) and entry.scenario.data != scenario.data
     }
     hashes = {}
-    for seed in found.seeds:
+    for seed in comparison.seeds:
         hashes[str(seed)] = data_sha256(scenario.data.load(seed, scenario.folder))
-        for label, one in own.items():
-            hashes[f"{label} {seed}"] = data_sha256(one.data.load(seed, one.folder))
+        for label, variant in with_own_data.items():
+            hashes[f"{label} {seed}"] = data_sha256(variant.data.load(seed, variant.folder))
     return hashes
 
 
@@ -246,23 +248,23 @@ def data_sha256(data: Any) -> str:
     >>> data_sha256([np.zeros(2)]) == data_sha256([np.zeros(2)]) != data_sha256([np.zeros(3)])
     True
     """
-    found = sha256()
+    digest = sha256()
 
     def walk(name: str, value: Any) -> None:
         if isinstance(value, np.ndarray):
-            found.update(f"{name} {value.dtype.str} {value.shape} ".encode())
-            found.update(np.ascontiguousarray(value).tobytes())
+            digest.update(f"{name} {value.dtype.str} {value.shape} ".encode())
+            digest.update(np.ascontiguousarray(value).tobytes())
         elif is_dataclass(value) and not isinstance(value, type):
-            for one in fields(value):
-                walk(f"{name}.{one.name}", getattr(value, one.name))
+            for field in fields(value):
+                walk(f"{name}.{field.name}", getattr(value, field.name))
         elif isinstance(value, Mapping):
             for key in sorted(value, key=str):
                 walk(f"{name}.{key}", value[key])
         elif isinstance(value, list | tuple):
-            for place, item in enumerate(value):
-                walk(f"{name}.{place}", item)
+            for index, item in enumerate(value):
+                walk(f"{name}.{index}", item)
         elif isinstance(value, str | int | float | None):
-            found.update(f"{name} {value!r} ".encode())
+            digest.update(f"{name} {value!r} ".encode())
 
     walk("", data)
-    return found.hexdigest()
+    return digest.hexdigest()

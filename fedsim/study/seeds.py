@@ -1,4 +1,4 @@
-"""The seeds of a study, as a count or a list."""
+"""Parse and validate the seeds of a comparison, which are given as a count or as a list."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def seed_numbers(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) -> 
     ((7, 8, 9), (1, 4))
     """
     try:
-        given = [index(one) for one in seeds] if isinstance(seeds, Iterable) else index(seeds)
+        given = [index(seed) for seed in seeds] if isinstance(seeds, Iterable) else index(seeds)
     except TypeError:
         raise ScenarioError(f"--seeds: give a number of seeds or a list of whole numbers, got {seeds!r}") from None
     if isinstance(given, int) and given > MAX_SEEDS:
-        raise ScenarioError(f"--seeds: at most {MAX_SEEDS:,} seeds at once, got {given:,}")
+        raise ScenarioError(f"--seeds: the number of seeds must be at most {MAX_SEEDS:,}, got {given:,}")
     numbers = tuple(range(first, first + given)) if isinstance(given, int) else tuple(given)
     if not numbers:
         raise ScenarioError(f"--seeds: must be at least 1, got {seeds}")
@@ -35,7 +35,7 @@ def seed_numbers(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) -> 
 
 
 def parse_seeds(text: str) -> int | list[int]:
-    """Read `--seeds`: a count, or a list of seeds.
+    """Parse the `--seeds` option: a number of seeds, or a comma-separated list of seeds.
 
     >>> parse_seeds("5"), parse_seeds("1,4,7"), parse_seeds("3,")
     (5, [1, 4, 7], [3])

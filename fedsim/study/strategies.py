@@ -1,8 +1,7 @@
-"""Parse and label the entries of a comparison: strategies and variants. The code calls an entry a line.
+"""Parse and label what a comparison compares: strategies, and variants that change other scenario keys.
 
 On the command line, strategies are comma-separated, each written as `name` or `name:option=value`. In a file, each is
-an item of `compare:` in the same form as `strategy:`. An entry inherits nothing from the scenario's `strategy:`
-section.
+an entry of `compare:` in the same form as `strategy:`. It inherits nothing from the scenario's `strategy:` section.
 """
 
 from __future__ import annotations
@@ -50,19 +49,19 @@ def parse(text: str) -> list[tuple[str, dict[str, str]]]:
 
     Raises ScenarioError if the syntax is invalid.
     """
-    found: list[tuple[str, dict[str, str]]] = []
+    parsed: list[tuple[str, dict[str, str]]] = []
     for item in _split_outside_brackets(text, ","):
-        if found and found[-1][1] and _is_number(item):
-            name, before = found[-1]
-            found.append((name, before | {[*before][-1]: item}))
+        if parsed and parsed[-1][1] and _is_number(item):
+            name, before = parsed[-1]
+            parsed.append((name, before | {[*before][-1]: item}))
             continue
         name, *options = _split_outside_brackets(item, ":")
         if options and "=" not in options[0] and "=" not in name and name not in catalogue():  # ./file.py:Name
             name, *options = f"{name}:{options[0]}", *options[1:]
-        if "=" in name and found and not options:
-            options, name = [name], found[-1][0]
+        if "=" in name and parsed and not options:
+            options, name = [name], parsed[-1][0]
         else:
-            found.append((name, {}))
+            parsed.append((name, {}))
         if not name or "=" in name:
             raise ScenarioError(
                 f"--strategies: {item!r} names no strategy; write name or name:option=value, for instance "
@@ -72,8 +71,8 @@ def parse(text: str) -> list[tuple[str, dict[str, str]]]:
             key, equals, value = option.partition("=")
             if not equals or not key.strip() or not value.strip():
                 raise ScenarioError(f"--strategies: {item!r}: write {name}:option=value, got {option!r}")
-            found[-1][1][key.strip()] = value.strip()
-    return found
+            parsed[-1][1][key.strip()] = value.strip()
+    return parsed
 
 
 def _is_number(text: str) -> bool:
@@ -98,7 +97,7 @@ def _as_list(strategies: Blocks) -> list[Any]:
 
 
 def as_override(strategies: Blocks) -> str:
-    """Return strategies as the override `compare=[...]`, which the scenario validates like any other.
+    """Convert a list of strategies to the scenario override `compare=[...]`, so that the scenario validates them.
 
     >>> as_override("fedavg,fedstale:beta=0.3")
     'compare=[{"name": fedavg}, {"name": fedstale, "beta": 0.3}]'
@@ -106,69 +105,72 @@ def as_override(strategies: Blocks) -> str:
     'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
-    for one in _as_list(strategies):
-        if isinstance(one, str):
-            for name, options in parse(one):
+    for strategy in _as_list(strategies):
+        if isinstance(strategy, str):
+            for name, options in parse(strategy):
                 _reject_unknown(name, options)
                 # The values are already YAML text.
                 inner = "".join(f", {json.dumps(key)}: {value}" for key, value in options.items())
-                word = json.dumps(name, ensure_ascii=False) if ":" in name else name
-                blocks.append(f'{{"name": {word}{inner}}}')
+                quoted = json.dumps(name, ensure_ascii=False) if ":" in name else name
+                blocks.append(f'{{"name": {quoted}{inner}}}')
         else:
-            blocks.append(json.dumps(as_plain(one, "compare"), ensure_ascii=False))
+            blocks.append(json.dumps(as_plain(strategy, "compare"), ensure_ascii=False))
     return f"compare=[{', '.join(blocks)}]"
 
 
 def _reject_unknown(name: str, options: Iterable[str]) -> None:
-    """Reject an unknown strategy name whose options are scenario keys. It would otherwise be read as a variant."""
-    beside = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
-    if beside and name not in catalogue() and not EXTENSION_POINT.is_plugin_name(name):
+    """Raise ScenarioError for an unknown strategy whose options are scenario keys, which would look like a variant."""
+    has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
+    if has_scenario_keys and name not in catalogue() and not EXTENSION_POINT.is_plugin_name(name):
         hint = f"; {stock}" if (stock := Stock.suggest_usage(name)) else did_you_mean(name, catalogue())
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
 def _build_compare_override(strategies: Blocks) -> str | tuple[str, Any]:
-    """Return strategies as a `compare` override. Python objects that have no text form are passed unchanged."""
+    """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
     blocks = _as_list(strategies)
     try:
         return as_override(blocks)
     except TypeError:
-        found: list[Any] = []
-        for one in blocks:
-            found += plain_text(as_override(one).partition("=")[2]) if isinstance(one, str) else [one]
-        return "compare", found
+        entries: list[Any] = []
+        for strategy in blocks:
+            entries += plain_text(as_override(strategy).partition("=")[2]) if isinstance(strategy, str) else [strategy]
+        return "compare", entries
 
 
 def attribute_problems(
-    error: ScenarioError, number: int, lines: str | tuple[str, Any], strategies: Blocks
+    error: ScenarioError, number: int, compare_override: str | tuple[str, Any], strategies: Blocks
 ) -> ScenarioError:
-    """Attribute the problems of override `number` to `--strategies` or to the `--variant` that caused them.
+    """Rewrite a scenario error so that its problems name the `--strategies` or `--variant` option that caused them.
 
-    `lines` is that override, built from `strategies`. The variants are its last entries.
+    `compare_override` is the override built from `strategies`, with the variants last. `number` is its position among
+    all overrides, counted from 1.
     """
     if not error.problems:
         return error
-    listed = (plain_text(lines.partition("=")[2]) if isinstance(lines, str) else lines[1]) or ()
-    asked = (
-        [f"{one.option} {one['name']}" for one in strategies if isinstance(one, AskedVariant)]
+    listed = (
+        plain_text(compare_override.partition("=")[2]) if isinstance(compare_override, str) else compare_override[1]
+    ) or ()
+    option_names = (
+        [f"{entry.option} {entry['name']}" for entry in strategies if isinstance(entry, AskedVariant)]
         if isinstance(strategies, list)
         else []
     )
-    variants = {str(place): name for place, name in enumerate(asked, start=len(listed) - len(asked))}
+    variants = {str(index): name for index, name in enumerate(option_names, start=len(listed) - len(option_names))}
 
     def relocate(problem: Problem) -> Problem:
         if (problem.line, problem.column) != (number, 0):
             return problem
-        _, place, key = [*problem.key.split(".", 2), "", ""][:3]
-        if place in variants:
-            return replace(problem, file=variants[place], key=key)
+        _, index, key = [*problem.key.split(".", 2), "", ""][:3]
+        if index in variants:
+            return replace(problem, file=variants[index], key=key)
         return replace(problem, file="--strategies", line=1, column=1)
 
     return ScenarioError([relocate(problem) for problem in error.problems])
 
 
 class AskedVariant(dict[str, Any]):
-    """An entry of a comparison that was given with `--variant`."""
+    """A set of scenario changes to compare, as a dict of dotted keys. It comes from the `--variant` option."""
 
     option = "--variant"
 
@@ -182,21 +184,21 @@ def parse_variant(text: str) -> AskedVariant:
     Raises ScenarioError if the syntax is invalid.
     """
     name, colon, rest = text.partition(":")
-    found = AskedVariant(name=name.strip())
+    variant = AskedVariant(name=name.strip())
     for option in _split_outside_brackets(rest, ",") if colon else []:
         key, equals, value = option.partition("=")
         if not equals or not key.strip() or not value.strip():
             raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., got {option!r}")
-        found[key.strip()] = plain_text(value)
-    if not found["name"] or len(found) == 1:
+        variant[key.strip()] = plain_text(value)
+    if not variant["name"] or len(variant) == 1:
         raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., for instance 'x10:client.lr=0.05'")
     known = get_config_keys(Scenario)
-    if found["name"] not in catalogue() and not EXTENSION_POINT.is_plugin_name(found["name"]):
-        sections = [key.partition(".")[0] for key in found if key != "name"]
+    if variant["name"] not in catalogue() and not EXTENSION_POINT.is_plugin_name(variant["name"]):
+        sections = [key.partition(".")[0] for key in variant if key != "name"]
         # Without this check, the entry would be reported as a strategy with a misspelled name.
         if not any(section in known or did_you_mean(section, known) for section in sections):
-            raise ScenarioError(f"--variant {found['name']}: {sections[0]}: unknown scenario key")
-    return found
+            raise ScenarioError(f"--variant {variant['name']}: {sections[0]}: unknown scenario key")
+    return variant
 
 
 def with_variants(
@@ -205,16 +207,16 @@ def with_variants(
     variants: Sequence[str | AskedVariant],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> Blocks | None:
-    """Append the `--variant` entries to `strategies`. These default to `compare:`, or else to `strategy:`."""
+    """Return the strategies to compare, followed by the `--variant` options. The default is the scenario's own."""
     if not variants:
         return strategies
     if strategies is None:
-        whole = read_with_strategies(source, None, overrides)
-        listed = whole.origin.tree.entries.get("compare") if whole.origin is not None else None
-        lines = to_plain_value(listed.node) if listed is not None else [plain_value(whole.strategy)]
+        scenario = read_with_strategies(source, None, overrides)
+        listed = scenario.origin.tree.entries.get("compare") if scenario.origin is not None else None
+        entries = to_plain_value(listed.node) if listed is not None else [plain_value(scenario.strategy)]
     else:
-        lines = _as_list(strategies)
-    return [*lines, *(parse_variant(one) if isinstance(one, str) else one for one in variants)]
+        entries = _as_list(strategies)
+    return [*entries, *(parse_variant(variant) if isinstance(variant, str) else variant for variant in variants)]
 
 
 def read_with_strategies(
@@ -222,7 +224,7 @@ def read_with_strategies(
     strategies: Blocks | None,
     overrides: Sequence[str | tuple[str, Any]],
 ) -> Scenario:
-    """Load a scenario with `strategies` under `compare:`. None keeps the scenario's own list.
+    """Load a scenario, and replace its `compare:` list with `strategies` unless that is None.
 
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
@@ -252,13 +254,13 @@ def build_label(rule: Any, without: Container[str] = ()) -> str:
     return ":".join(
         [
             str(rule.name),
-            *(f"{key}={format_short_value(value)}" for key, value in _label_options(rule) if key not in without),
+            *(f"{key}={format_short_value(value)}" for key, value in _list_changed_options(rule) if key not in without),
         ]
     )
 
 
-def _label_options(rule: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the options that appear in a strategy's label."""
+def _list_changed_options(rule: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the (name, value) of each strategy option that differs from its default. These appear in its label."""
     preset = getattr(rule, "preset_values", {})
     for field in fields(rule):
         default = field.default_factory() if field.default_factory is not MISSING else field.default
@@ -274,43 +276,45 @@ def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict
 
     Raises ScenarioError if an entry is listed twice.
     """
-    variants = {one.position: one for one in (scenario.origin.variants if scenario.origin is not None else ())}
+    variants = {
+        variant.position: variant for variant in (scenario.origin.variants if scenario.origin is not None else ())
+    }
     rules = list(scenario.compare or ())
     if scenario.compare is None and not variants:
         return {build_label(scenario.strategy, without=tuned): scenario.strategy}
     # Variants keep their positions in the file, and strategies fill the remaining ones.
-    lines = [variants.get(place) or rules.pop(0) for place in range(len(rules) + len(variants))]
-    found: dict[str, Any] = {}
-    for rule in lines:
+    entries = [variants.get(position) or rules.pop(0) for position in range(len(rules) + len(variants))]
+    by_label: dict[str, Any] = {}
+    for rule in entries:
         if isinstance(rule, Variant):
-            if rule.name in found:
+            if rule.name in by_label:
                 raise ScenarioError(f"compare: two entries are named {rule.name!r}; rename one")
-            found[rule.name] = rule
+            by_label[rule.name] = rule
             continue
         name = build_label(rule)
-        if rule in found.values():
+        if rule in by_label.values():
             raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
         number = 2
-        while name in found:
+        while name in by_label:
             name, number = f"{build_label(rule)} #{number}", number + 1
-        found[name] = rule
-    return found
+        by_label[name] = rule
+    return by_label
 
 
-def explicit_keys(scenario: Scenario, lines: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
-    """Return the dotted keys that each entry of a comparison sets explicitly.
+def explicit_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the dotted scenario keys that each compared strategy or variant sets explicitly, by label.
 
     If the scenario has no `compare:`, its own strategy counts as setting none.
     """
-    if scenario.compare is None and not any(isinstance(one, Variant) for one in lines.values()):
-        return dict.fromkeys(lines, ())
-    found = {}
-    for name, one in lines.items():
-        if isinstance(one, Variant):
-            found[name] = one.says
+    if scenario.compare is None and not any(isinstance(entry, Variant) for entry in entries.values()):
+        return dict.fromkeys(entries, ())
+    keys = {}
+    for name, entry in entries.items():
+        if isinstance(entry, Variant):
+            keys[name] = entry.says
         else:
-            found[name] = tuple(f"strategy.{key}" for key, _ in _label_options(one))
-    return found
+            keys[name] = tuple(f"strategy.{key}" for key, _ in _list_changed_options(entry))
+    return keys
 
 
 def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
@@ -320,7 +324,7 @@ def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
     """
     mapping = {key: value for key, value in to_mapping(scenario).items() if key not in OF_A_STUDY}
     mapping["strategy"] = plain_value(rule)
-    mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # a name has 200 characters at most
+    mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # Names are limited to 200 characters.
     try:
         return from_dict(mapping, folder=scenario.folder)
     except ScenarioError as error:

@@ -43,19 +43,26 @@ class GridPoint:
 
     @property
     def settings_text(self) -> str:
-        """The swept values as text, such as `strategy.beta=0.5, seed=1`."""
+        """The values of the swept keys in this run as text, such as `strategy.beta=0.5, seed=1`."""
         return format_settings(self.values)
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """The results of a sweep.
+    """The result of `fedsim.sweep`: the runs of a hyperparameter grid or search, with their settings and metrics.
 
     Attributes
     ----------
     folder : the sweep's folder, with one subfolder per run.
     points : the runs in grid order, with the last key varying fastest. Each has its swept `values`.
-    judge : the scores of a search's trials. None for a grid.
+    scorer : the scores of a search's trials. None for a grid.
+
+    Examples
+    --------
+    ::
+
+        result = fedsim.sweep("scenario.yaml", sweep={"client.lr": [0.01, 0.1]})
+        result.table[["client.lr", "test_accuracy"]]
     """
 
     folder: Path
@@ -71,7 +78,7 @@ class Sweep:
 
     @property
     def best(self) -> dict[str, Any] | None:
-        """The values of a search's best trial. None for a grid, or if no trial finished."""
+        """The hyperparameter values of a search's best trial. None for a grid, or if no trial finished."""
         number = None if self.judge is None else self.judge.best_trial
         values = next((point.values for point in self.points if point.values.get("trial") == number), None)
         if number is None or values is None:
@@ -81,8 +88,8 @@ class Sweep:
     @property
     def anew(self) -> tuple[str, ...]:
         """The reasons why earlier runs were repeated instead of reused, such as a changed input file."""
-        found = (point.outcome.anew for point in self.points if point.outcome is not None)
-        return tuple(dict.fromkeys(reason for reason in found if reason))
+        reasons = (point.outcome.anew for point in self.points if point.outcome is not None)
+        return tuple(dict.fromkeys(reason for reason in reasons if reason))
 
     @property
     def exit_code(self) -> int:
@@ -104,8 +111,8 @@ class Sweep:
 
         The metrics of a pruned trial are not comparable with those of finished trials.
         """
-        found = None if self.judge is None else self.judge.trials.get(trial)
-        return "not judged" if found is None else found.status
+        score = None if self.judge is None else self.judge.trials.get(trial)
+        return "not judged" if score is None else score.status
 
     def __repr__(self) -> str:
         axes = ", ".join(dict.fromkeys(key for point in self.points for key in point.values))
@@ -115,25 +122,25 @@ class Sweep:
         return str(self.table.to_html(index=False, float_format="{:.4g}".format))
 
     def over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, ConfidenceInterval]]]:
-        """Average the final metrics over seeds.
+        """Average a sweep's final metrics over the seeds, for each combination of the other swept values.
 
         Returns
         -------
-        For each combination of the other swept values: those values, the number of successful runs, and each metric's
+        For each combination: its values, the number of successful runs, and each metric's
         mean with its confidence interval.
         """
         groups: dict[str, list[GridPoint]] = {}
         for point in self.points:
             others = {key: value for key, value in point.values.items() if key != "seed"}
             groups.setdefault(repr(others), []).append(point)
-        found = []
+        averages = []
         for points in groups.values():
             others = {key: value for key, value in points[0].values.items() if key != "seed"}
             finals = [_collect_final_metrics(point) for point in points]
             names = list(dict.fromkeys(name for final in finals for name in final))
             means = {name: t_interval([final.get(name, nan) for final in finals]) for name in names}
-            found.append((others, sum(bool(final) for final in finals), means))
-        return found
+            averages.append((others, sum(bool(final) for final in finals), means))
+        return averages
 
 
 def sweep(
@@ -151,40 +158,42 @@ def sweep(
     """Run every combination of a scenario's `sweep:` values, or the trials of its search.
 
     A failed run does not stop the others. Finished runs in `out` are reused and interrupted ones are resumed, unless
-    `overwrite` is set. See `fedsim.study.compare.compare` for the other keyword arguments.
+    `overwrite` is set. The other keyword arguments are execution options, as in `compare`.
 
     Raises
     ------
     ScenarioError : some combinations are invalid. All are reported before any run starts.
     Stopped : the sweep was interrupted. All runs and sweep.csv have been saved.
     """
-    whole = read_with_strategies(source, None, overrides)
-    search = whole.origin.search if whole.origin is not None else None
-    judge = None if search is None else TrialScorer(search.how.metric)
-    if search is None or judge is None:
-        batches: Trials = _single_batch(_expand_grid(whole, source, overrides))
+    scenario = read_with_strategies(source, None, overrides)
+    search = scenario.origin.search if scenario.origin is not None else None
+    scorer = None if search is None else TrialScorer(search.how.metric)
+    if search is None or scorer is None:
+        batches: Trials = _single_batch(_expand_grid(scenario, source, overrides))
     else:
-        batches = generate_trials(whole, search, judge)
-    naming = batch = next(batches)  # the folder's name is derived from the first batch
+        batches = generate_trials(scenario, search, scorer)
+    naming = batch = next(batches)  # The folder's name is derived from the first batch.
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
     if search is not None and search.how.trials < search.how.batch:
         filled = replace(search, how=replace(search.how, trials=search.how.batch))
-        naming = next(generate_trials(whole, filled, TrialScorer(search.how.metric)))
-    plan = [PlannedRun.from_scenario(format_settings(values), one) for values, one in naming]
+        naming = next(generate_trials(scenario, filled, TrialScorer(search.how.metric)))
+    plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []
-    with lock_study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
-        how = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), tell, say)
+    with lock_study_folder(out, f"sweep-{slug(scenario.name)}", plan, first=first) as folder:
+        options = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), tell, say)
         try:
             with suppress(StopIteration):
                 while True:
-                    batch = batches.send(_run(batch, how, points))
+                    batch = batches.send(_run_batch(batch, options, points))
         finally:
-            found = Sweep(folder, tuple(points), judge)
-            atomic_write(folder / TABLE, escape_text_cells(found.table).to_csv(index=False).encode())
-        if whole.figure is not None:
-            write_study_figure(folder, [point.outcome for point in points if point.outcome is not None], whole.figure)
-    return found
+            result = Sweep(folder, tuple(points), scorer)
+            atomic_write(folder / TABLE, escape_text_cells(result.table).to_csv(index=False).encode())
+        if scenario.figure is not None:
+            write_study_figure(
+                folder, [point.outcome for point in points if point.outcome is not None], scenario.figure
+            )
+    return result
 
 
 @dataclass(frozen=True)
@@ -200,25 +209,27 @@ class _RunOptions:
     say: Callable[[str], None] | None
 
 
-def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
-    """Execute a batch's unfinished runs. All are appended to `points` first, and updated there as they finish."""
-    plan = [PlannedRun.from_scenario(format_settings(values), one) for values, one in batch]
-    start, why = len(points), explain_reruns(how.folder, plan)
-    finished, jobs = split_finished_runs(how.folder, plan, overwrite=how.overwrite)
-    for place, (values, _) in enumerate(batch):
-        folder = (finished.get(place) or jobs[place]).folder
-        points.append(GridPoint(values, plan[place].scenario, folder, finished.get(place)))
-    if how.tell is not None:
+def _run_batch(batch: Sequence[Proposed], options: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
+    """Execute one batch of a sweep's runs and return their results. `points` is extended and updated as they finish."""
+    plan = [PlannedRun.from_scenario(format_settings(values), scenario) for values, scenario in batch]
+    start, rerun_reasons = len(points), explain_reruns(options.folder, plan)
+    finished, jobs = split_finished_runs(options.folder, plan, overwrite=options.overwrite)
+    for index, (values, _) in enumerate(batch):
+        folder = (finished.get(index) or jobs[index]).folder
+        points.append(GridPoint(values, plan[index].scenario, folder, finished.get(index)))
+    if options.tell is not None:
         for point in points[start:]:
             if point.outcome is not None:
-                how.tell(point)
+                options.tell(point)
 
-    def done(place: int, outcome: RunResult) -> None:
-        point = points[start + place] = replace(points[start + place], outcome=replace(outcome, anew=why[place]))
-        if how.tell is not None:
-            how.tell(point)
+    def record(index: int, outcome: RunResult) -> None:
+        point = points[start + index] = replace(
+            points[start + index], outcome=replace(outcome, anew=rerun_reasons[index])
+        )
+        if options.tell is not None:
+            options.tell(point)
 
-    run_all(jobs, how.parallel, lanes=how.lanes, signals=how.signals, done=done, say=how.say)
+    run_all(jobs, options.parallel, lanes=options.lanes, signals=options.signals, done=record, say=options.say)
     return [point.outcome for point in points[start:] if point.outcome is not None]
 
 
@@ -227,20 +238,20 @@ def _single_batch(grid: list[Proposed]) -> Trials:
 
 
 def _expand_grid(
-    whole: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
+    base: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
 ) -> list[Proposed]:
-    """Return each run's swept values and scenario.
+    """Return the swept values and the scenario for every combination in a sweep's grid.
 
     A run's name includes its values except the seed, so that plots distinguish the settings and average over seeds.
     """
-    if whole.sweep is None:
+    if base.sweep is None:
         raise ScenarioError("the scenario has no `sweep:`; write for instance sweep: {seed: [1, 2, 3]}")
-    values = [dict(zip(whole.sweep, one, strict=True)) for one in product(*whole.sweep.values())]
+    values = [dict(zip(base.sweep, combination, strict=True)) for combination in product(*base.sweep.values())]
     grid = []
-    for one, scenario in zip(values, expand(source, overrides), strict=True):
-        others = {key: value for key, value in one.items() if key not in ("seed", "name")}
+    for combination, scenario in zip(values, expand(source, overrides), strict=True):
+        others = {key: value for key, value in combination.items() if key not in ("seed", "name")}
         name = f"{scenario.name}: {format_settings(others)}"[:200] if others else scenario.name
-        grid.append((one, replace(scenario, name=name)))
+        grid.append((combination, replace(scenario, name=name)))
     return grid
 
 

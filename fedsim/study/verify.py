@@ -43,7 +43,7 @@ OLDER_RELEASE = "an earlier release began this run; the changelog lists changed 
 
 @dataclass(frozen=True)
 class KnownState:
-    """A round at which the run's state is known: the start, a checkpoint or the end."""
+    """A point from which a run can be repeated or at which it can be compared: its start, a checkpoint or its end."""
 
     round: int
     saved: VerifiedCheckpoint | None = None
@@ -57,7 +57,7 @@ class KnownState:
 
 @dataclass(frozen=True)
 class VerificationResult:
-    """The result of a verification: the range of rounds, what was compared, and the differences.
+    """The result of `fedsim verify`: which rounds were repeated, what was compared, and the differences found.
 
     `first` and `last` are None if the run's files are too damaged to repeat any round.
     """
@@ -86,7 +86,7 @@ class VerificationResult:
 def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | None = None) -> VerificationResult:
     """Check a run's files, repeat some of its rounds, and compare the results. The run folder is not modified.
 
-    Training is repeated between two known states: the start, a valid checkpoint or the end. If an input file has
+    Training is repeated between two saved states: the start, a valid checkpoint or the end. If an input file has
     changed, nothing is trained, and that file is reported as the difference.
 
     Parameters
@@ -102,17 +102,17 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
     folder = check_path(place_of(path), "the run's folder")
     if not any((folder / name).is_file() for name in (SCENARIO, NOTE, SUMMARY)):
         raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO} is missing)")
-    files = find_damage(folder)
+    damage = find_damage(folder)
     try:
-        found = _repeat_rounds(folder, rounds, signals)
+        result = _repeat_rounds(folder, rounds, signals)
     except InputsChangedError as error:
-        return VerificationResult(KnownState(0), KnownState(0), (), (*files, *str(error).splitlines()))
+        return VerificationResult(KnownState(0), KnownState(0), (), (*damage, *str(error).splitlines()))
     except FedsimError as error:
-        if not files or isinstance(error, NewerFormatError):
+        if not damage or isinstance(error, NewerFormatError):
             raise
-        return VerificationResult(None, None, (), (*files, f"cannot be trained again: {error}"))
-    looked = ("files",) if are_checksums_current(folder, read_summary(folder)) else ()
-    return replace(found, compared=(*looked, *found.compared), differences=(*files, *found.differences))
+        return VerificationResult(None, None, (), (*damage, f"cannot be trained again: {error}"))
+    checked_files = ("files",) if are_checksums_current(folder, read_summary(folder)) else ()
+    return replace(result, compared=(*checked_files, *result.compared), differences=(*damage, *result.differences))
 
 
 def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None) -> VerificationResult:
@@ -120,27 +120,29 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
     if not is_deterministic(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
-    passed: list[str] = []
-    known = _find_known_states(folder, past.scenario, past.run, past.hash, summary, passed)
-    first, last = _choose_interval(known, rounds, folder)
+    checkpoint_errors: list[str] = []
+    states = _find_saved_states(folder, past.scenario, past.run, past.hash, summary, checkpoint_errors)
+    first, last = _choose_interval(states, rounds, folder)
     rows = folder / ROUNDS
-    if (whole := count_complete_rounds(rows)) < first.round:
-        short = f"{ROUNDS}: has only {whole} complete rounds, but verification starts after round {first.round}"
-        return VerificationResult(None, None, (), (*passed, short))
-    place = Path(tempfile.mkdtemp(prefix="fs-verify-"))
+    if (complete_rounds := count_complete_rounds(rows)) < first.round:
+        message = (
+            f"{ROUNDS}: has only {complete_rounds} complete rounds, but verification starts after round {first.round}"
+        )
+        return VerificationResult(None, None, (), (*checkpoint_errors, message))
+    temporary = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
-        scenario = _repeat_scenario(past.scenario, last.round, place)
-        out = place / "run"
+        scenario = _build_repeat_scenario(past.scenario, last.round, temporary)
+        out = temporary / "run"
         out.mkdir()
         if rows.is_file():
-            shutil.copy(rows, out / ROUNDS)  # the session truncates this file at the first round and appends to it
-        held = RunFolder(out)
+            shutil.copy(rows, out / ROUNDS)  # The session truncates this file and appends to it.
+        run_folder = RunFolder(out)
         with accepting_stored_input(old_release=past.is_old):
             experiment = build(scenario, None, past.inputs)
-        doubts = check_frozen_weights(folder, past.frozen, experiment, "start a new run with `fedsim run`")
+        warnings = check_frozen_weights(folder, past.frozen, experiment, "start a new run with `fedsim run`")
         session = RunSession(
             experiment,
-            held,
+            run_folder,
             past.run,
             signals or get_stop_signals(),
             saved=first.saved,
@@ -148,72 +150,75 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
             until=last.round,
             hash=past.hash,
         )
-        done = session.run()
-        found = _compare(first, last, done, folder, out, is_old=past.is_old)
+        new_summary = session.run()
+        result = _compare_runs(first, last, new_summary, folder, out, is_old=past.is_old)
         remarks = [f"{', '.join(past.unhashed)}: not hashed when the run began"] if past.unhashed else []
-        remarks += doubts
-        if found.differences and past.is_old:
+        remarks += warnings
+        if result.differences and past.is_old:
             remarks += past.corrected or [OLDER_RELEASE]
-        return replace(found, differences=(*passed, *found.differences), remark="\n".join(remarks))
+        return replace(result, differences=(*checkpoint_errors, *result.differences), remark="\n".join(remarks))
     finally:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _find_known_states(
-    folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], passed: list[str]
+def _find_saved_states(
+    folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], checkpoint_errors: list[str]
 ) -> list[KnownState]:
-    """Return the run's known states in order. A checkpoint of the last round is merged with the end.
+    """Return the points at which a run's state is available, in order: its start, its checkpoints and its end.
 
-    An invalid checkpoint is skipped, and its error is appended to `passed`.
+    A checkpoint of the last round is merged with the end. An invalid checkpoint is skipped, and its error is appended
+    to `checkpoint_errors`.
     """
-    found = {0: KnownState(0)}
+    states = {0: KnownState(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
-        found[summary["rounds"]] = KnownState(summary["rounds"], None, summary["params_sha256"])
-    for place in checkpoint.list_checkpoints(locate_checkpoints(scenario, folder, run)):
+        states[summary["rounds"]] = KnownState(summary["rounds"], None, summary["params_sha256"])
+    for path in checkpoint.list_checkpoints(locate_checkpoints(scenario, folder, run)):
         try:
-            saved = checkpoint.check(place, run, hash)
+            saved = checkpoint.check(path, run, hash)
         except NoCheckpointError as error:
-            passed.append(str(error))
+            checkpoint_errors.append(str(error))
             continue
-        digest = found[saved.round].params_sha256 if saved.round in found else None
-        found[saved.round] = KnownState(saved.round, saved, digest)
-    return [found[round] for round in sorted(found)]
+        digest = states[saved.round].params_sha256 if saved.round in states else None
+        states[saved.round] = KnownState(saved.round, saved, digest)
+    return [states[round] for round in sorted(states)]
 
 
-def _choose_interval(known: list[KnownState], rounds: int | None, folder: Path) -> tuple[KnownState, KnownState]:
-    pairs = [(one, other) for place, one in enumerate(known) for other in known[place + 1 :]]
+def _choose_interval(states: list[KnownState], rounds: int | None, folder: Path) -> tuple[KnownState, KnownState]:
+    pairs = [(start, end) for index, start in enumerate(states) for end in states[index + 1 :]]
     if not pairs:
-        raise ScenarioError(f"{folder}: nothing to verify, the run has not finished a round")
+        raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
     if rounds is None:
-        return known[-2], known[-1]
-    near = [pair for pair in pairs if pair[1].round - pair[0].round <= rounds]
-    if not near:
-        shortest = min(other.round - one.round for one, other in pairs)
+        return states[-2], states[-1]
+    short_enough = [pair for pair in pairs if pair[1].round - pair[0].round <= rounds]
+    if not short_enough:
+        shortest = min(end.round - start.round for start, end in pairs)
         raise ScenarioError(f"{folder}: the closest saved states are {shortest} rounds apart; use --rounds {shortest}")
-    return max(near, key=lambda pair: (pair[1].round - pair[0].round, pair[1].round))
+    return max(short_enough, key=lambda pair: (pair[1].round - pair[0].round, pair[1].round))
 
 
-def _repeat_scenario(scenario: Scenario, rounds: int, place: Path) -> Scenario:
-    """Return the scenario for the repeated run: it saves a checkpoint after `rounds` and logs metrics to `place`."""
-    metrics = replace(scenario.metrics, store=f"sqlite:///{place}/fedsim.db", service=None, token_env=None, sinks=())
+def _build_repeat_scenario(scenario: Scenario, rounds: int, temporary: Path) -> Scenario:
+    """Return the scenario for repeating a run. It saves a checkpoint after `rounds` and logs into `temporary`."""
+    metrics = replace(
+        scenario.metrics, store=f"sqlite:///{temporary}/fedsim.db", service=None, token_env=None, sinks=()
+    )
     return replace(scenario, metrics=metrics, checkpoint=Checkpoint(every=rounds, keep=1))
 
 
-def _compare(
-    first: KnownState, last: KnownState, done: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool
+def _compare_runs(
+    first: KnownState, last: KnownState, summary: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool
 ) -> VerificationResult:
     compared, differences = [], []
     if last.params_sha256 is not None:
         compared.append("parameters")
-        if done["params_sha256"] != last.params_sha256:
-            differences.append(f"params_sha256: was {last.params_sha256}, is {done['params_sha256']}")
+        if summary["params_sha256"] != last.params_sha256:
+            differences.append(f"params_sha256: was {last.params_sha256}, is {summary['params_sha256']}")
     if last.saved is not None:
         compared.append("server and client state")
-        run = done["run"]
-        again = checkpoint.check(
-            out / checkpoint.FOLDER / checkpoint.folder_name(last.round), run, done["scenario_hash"]
+        run = summary["run"]
+        repeated = checkpoint.check(
+            out / checkpoint.FOLDER / checkpoint.folder_name(last.round), run, summary["scenario_hash"]
         )
-        differences += _diff_checkpoints(last.saved, again, is_old=is_old)
+        differences += _diff_checkpoints(last.saved, repeated, is_old=is_old)
     if last.params_sha256 is not None:
         differences += _diff_parameters(folder / PARAMS, out / PARAMS)
     if last.params_sha256 is not None and (folder / CLIENTS).is_file():
@@ -225,11 +230,11 @@ def _compare(
 
 
 def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, is_old: bool) -> Iterator[str]:
-    """Yield a line for each node file and each server state array that differs between two checkpoints."""
+    """Yield a message for each client state file and each server state array that differs between two checkpoints."""
     for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE}):
-        one, other = before.manifest.files.get(name), now.manifest.files.get(name)
-        if one != other:
-            yield f"{name} of the checkpoint: was {one and one[0]}, is {other and other[0]}"
+        old_file, new_file = before.manifest.files.get(name), now.manifest.files.get(name)
+        if old_file != new_file:
+            yield f"{name} of the checkpoint: was {old_file and old_file[0]}, is {new_file and new_file[0]}"
     try:
         stored, computed = before.read_arrays(), now.read_arrays()
     except _UNREADABLE as error:
@@ -250,10 +255,10 @@ def _build_comparison_key(array: npt.NDArray[Any]) -> tuple[object, ...]:
 
 
 def _diff_rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) -> Iterator[str]:
-    """Yield a line for every reproducible metric that differs in rounds after `first`."""
-    one, other = _read_table(before), _read_table(now)
+    """Yield a message for each metric that differs between two rounds.csv files after round `first`, except timings."""
+    old_rows, new_rows = _read_table(before), _read_table(now)
     for round in range(first + 1, last + 1):
-        left, right = one.get(str(round), {}), other.get(str(round), {})
+        left, right = old_rows.get(str(round), {}), new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
         names = left if is_old and left else {**left, **right}
         for name in (name for name in names if (metric := get_metric_definition(name)) and metric.reproducible):
@@ -263,7 +268,7 @@ def _diff_rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) 
 
 
 def _is_looser_bound(stored: str, computed: str) -> bool:
-    """Return whether a stored epsilon is a valid bound: the accountant has become tighter since release 0.2."""
+    """Return whether a stored privacy epsilon is at least the recomputed one. Release 0.2 gave looser bounds."""
     try:
         return float(computed) <= float(stored)
     except ValueError:
@@ -271,12 +276,12 @@ def _is_looser_bound(stored: str, computed: str) -> bool:
 
 
 def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
-    """Yield a line for every array of params.npz that differs, or one when the file cannot be read."""
+    """Yield a message for each array that differs between two params.npz files, or if a file cannot be read."""
     try:
-        with np.load(before, allow_pickle=False) as one, np.load(now, allow_pickle=False) as other:
+        with np.load(before, allow_pickle=False) as stored, np.load(now, allow_pickle=False) as computed:
             # Ignore arrays that the stored file lacks, because earlier releases omitted frozen parameters.
-            for name in sorted(one):
-                if name not in other or one[name].tobytes() != other[name].tobytes():
+            for name in sorted(stored):
+                if name not in computed or stored[name].tobytes() != computed[name].tobytes():
                     yield f"{PARAMS}: {name} differs"
     except _UNREADABLE as error:
         yield f"{PARAMS}: cannot be read ({error})"

@@ -9,4 +9,4 @@ with long_lived_allocations():
     from fedsim.scenario import Scenario
     from fedsim.scenario.types import map_keys_to_paths
 
-    map_keys_to_paths(Scenario)  # finds every catalogue, which the first scenario of each worker would
+    map_keys_to_paths(Scenario)  # Load all component catalogs once, instead of once in each worker.

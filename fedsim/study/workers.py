@@ -1,4 +1,4 @@
-"""Run a study's jobs in a pool of worker processes. A worker that dies does not affect the others.
+"""Execute the runs of a study in a pool of worker processes. A worker that dies does not affect the others.
 
 Workers are forked from a clean fork server instead of this process, so each has its own Ray session and inherits no
 threads. Ctrl-C reaches all processes in a terminal, but workers ignore it. The parent stops them with SIGTERM, and they
@@ -44,14 +44,14 @@ def run_jobs(
     groups: Sequence[Numbered],
     parallel: int,
     signals: StopSignals,
-    done: Done,
-    load: Sequence[str] = (),
+    on_result: Done,
+    preload: Sequence[str] = (),
     gpus: Sequence[str] = (),
 ) -> None:
-    """Run groups of jobs in order, `parallel` at a time, and call `done` with each job's number and result.
+    """Execute groups of runs in `parallel` worker processes, and call `on_result` with each run's index and result.
 
     The jobs of a group advance together in one worker. If the worker dies, its unfinished jobs run again one by one,
-    so that only the job that caused it fails. While the workers run, this process imports the modules in `load`.
+    so that only the job that caused it fails. While the workers run, this process imports the modules in `preload`.
     `gpus` are values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
 
     Raises Stopped after a signal, when all workers have ended.
@@ -64,20 +64,20 @@ def run_jobs(
         with signals.handling():
             for worker in workers:
                 worker.send_jobs(waiting.popleft())
-            _load(load, signals)
+            _import_modules(preload, signals)
             while any(worker.is_busy for worker in workers):
                 for worker in _wait_for_worker(workers):
-                    with signals.deferring():  # do not lose finished results to an interrupt
-                        ended, lost = worker.collect_results()
-                        for place, result in ended:
-                            done(place, result)
+                    with signals.deferring():  # An interrupt must not lose finished results.
+                        results, lost = worker.collect_results()
+                        for index, result in results:
+                            on_result(index, result)
                         # Retry the lost jobs one by one, so that only the job that caused the crash fails.
-                        waiting.extend({place: job} for place, job in lost.items())
+                        waiting.extend({index: job} for index, job in lost.items())
                 for worker in workers:
                     if not worker.is_busy and waiting:
                         worker.send_jobs(waiting.popleft())
     finally:
-        for worker in workers:  # signal all workers before waiting for any, so that they save concurrently
+        for worker in workers:  # Signal all workers before waiting for any, so that they save concurrently.
             worker.ask_to_end()
         for worker in workers:
             worker.stop()
@@ -94,102 +94,104 @@ def run_all(
     load: Sequence[str] = (),
     say: Callable[[str], None] | None = None,
 ) -> None:
-    """Group jobs for batched training (see `group_into_streams`) and run them, locally or on their cluster.
+    """Execute the runs of a comparison or sweep in this process, in worker processes or on a Ray cluster.
 
     Parameters
     ----------
-    jobs : the jobs by index.
+    jobs : the runs to execute, by index.
     parallel : the number of worker processes. None uses up to all cores.
     lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
-    done : called with each job's index and result.
-    here : whether to use this process if only one is needed. Runs with Python objects that have no source file always
-        run in this process.
-    load : modules that this process imports for later use while the workers run.
-    say : the callback for progress messages.
+    on_result : called with each job's index and result.
+    allow_in_process : whether to use this process if only one is needed. Runs with Python objects that have no source
+        file always run in this process.
+    preload : modules that this process imports for later use while the workers run.
+    on_progress : the callback for progress messages.
     """
     for engine in (job.scenario.engine for job in jobs.values() if requested_device(job.scenario.engine) == "cuda"):
-        from fedsim.engine.run.gpu_hosts import require_device  # loads torch
+        from fedsim.engine.run.gpu_hosts import require_device  # This loads PyTorch.
 
-        require_device(engine)  # one error for the study, and not one for each run
+        require_device(engine)  # Raise one error for the study instead of one per run.
     paths = (job.scenario.checkpoint.path for job in jobs.values() if job.scenario.checkpoint)
     for url in filter(is_url, dict.fromkeys(filter(None, paths))):
-        CheckpointURL(url).check().check_access()  # one error for the study instead of one per run
+        CheckpointURL(url).check().check_access()  # Raise one error for the study instead of one per run.
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
-        from fedsim.study.cluster.dispatch import run_there  # loads torch, like the code that runs on the cluster
+        from fedsim.study.cluster.dispatch import run_there  # This loads PyTorch.
 
-        there = {place: job for place, job in jobs.items() if job.cluster == address}
-        run_there(address, there, parallel, lanes=lanes, signals=signals, done=done, say=say)
-        jobs = {place: job for place, job in jobs.items() if place not in there}
+        remote = {index: job for index, job in jobs.items() if job.cluster == address}
+        run_there(address, remote, parallel, lanes=lanes, signals=signals, done=done, say=say)
+        jobs = {index: job for index, job in jobs.items() if index not in remote}
     if not jobs:
         return
     disconnect()
-    places = list(jobs)
-    bound = any(list_python_objects(job.scenario) for job in jobs.values())
-    batch = SequentialRunner(signals, estimate_max_hosts([job.scenario for job in jobs.values()]))
+    indices = list(jobs)
+    needs_this_process = any(list_python_objects(job.scenario) for job in jobs.values())
+    runner = SequentialRunner(signals, estimate_max_hosts([job.scenario for job in jobs.values()]))
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
-    if parallel is None and not bound and _has_expensive_rounds([*jobs.values()], batch, here=here):
+    if parallel is None and not needs_this_process and _has_expensive_rounds([*jobs.values()], runner, here=here):
         parallel = count_usable_cores()
-    found = group_into_streams([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
-    groups = [{places[number]: jobs[places[number]] for number in group} for group in found.groups]
+    grouping = group_into_streams(
+        [job.scenario for job in jobs.values()], 1 if needs_this_process else parallel, lanes=lanes
+    )
+    groups = [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups]
     if say is not None and len(jobs) > 1:
-        say(str(found))
-    if not bound and not (here and found.parallel == 1):
-        del batch  # free its data; the workers load their own
-        run_jobs(groups, found.parallel, signals, done, load, gpus)
+        say(str(grouping))
+    if not needs_this_process and not (here and grouping.parallel == 1):
+        del runner  # Free its data, because the workers load their own.
+        run_jobs(groups, grouping.parallel, signals, done, load, gpus)
         return
-    with signals.handling(), batch:
+    with signals.handling(), runner:
         for group in groups:
-            run_together({place: batch.run_job(job) for place, job in group.items()}, done)
+            run_together({index: runner.run_job(job) for index, job in group.items()}, done)
 
 
 def build_in_worker(
-    tried: Sequence[PlannedRun], jobs: Numbered, parallel: int | None, signals: StopSignals, load: Sequence[str] = ()
+    runs: Sequence[PlannedRun], jobs: Numbered, parallel: int | None, signals: StopSignals, preload: Sequence[str] = ()
 ) -> bool:
-    """Build the runs in `tried` in a worker process, and return whether that succeeded.
+    """Check in a worker process that runs can be set up with their data and model, and return whether they can.
 
-    This process then needs neither torch nor the data, and imports the modules in `load` meanwhile. Returns False
+    This process then needs neither PyTorch nor the data, and imports the modules in `preload` meanwhile. Returns False
     without trying if the jobs will not run in workers. Errors are not reported: the caller builds the runs again,
     because it knows the scenario file's line numbers.
     """
     scenarios = [job.scenario for job in jobs.values()]
-    own = all(job.cluster is None and job.scenario.engine.kind == "serial" for job in jobs.values())
-    count = min(len(jobs), count_worker_processes(parallel, sum(one.rounds for one in scenarios), own=own))
-    if not own or count == 1 or any(list_python_objects(one.scenario) for one in tried):
+    is_serial = all(job.cluster is None and job.scenario.engine.kind == "serial" for job in jobs.values())
+    count = min(len(jobs), count_worker_processes(parallel, sum(run.rounds for run in scenarios), own=is_serial))
+    if not is_serial or count == 1 or any(list_python_objects(run.scenario) for run in runs):
         return False
-    sent = [(to_mapping(one.scenario), one.scenario.folder, one.inputs) for one in tried]
+    specs = [(to_mapping(run.scenario), run.scenario.folder, run.inputs) for run in runs]
     process = None
     try:
         with signals.handling():
             start()
-            _load(load, signals)  # while the fork server does its imports
+            _import_modules(preload, signals)  # The fork server does its own imports meanwhile.
             with signals.deferring():
-                process = WorkerProcess(partial(_build_runs, sent), "fedsim-trial", GRACE_S)
+                process = WorkerProcess(partial(_build_runs, specs), "fedsim-trial", GRACE_S)
             process.is_running(None)
     finally:
         code = CRASHED if process is None else process.stop()
     return code == 0
 
 
-def _build_runs(sent: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
-    """Build the runs without training them. Return 0 if all could be built."""
+def _build_runs(specs: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
+    """Load the data and model of each scenario without training. Return the exit code 0 if that succeeded."""
     from fedsim.engine.experiment import build
 
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # there is nothing to save
-    batch = SequentialRunner(get_stop_signals())
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # There is nothing to save.
+    runner = SequentialRunner(get_stop_signals())
     try:
-        for mapping, origin, inputs in sent:
+        for mapping, origin, inputs in specs:
             scenario = from_dict(mapping, folder=origin)
-            build(scenario, batch.load_data(scenario, inputs), inputs)
+            build(scenario, runner.load_data(scenario, inputs), inputs)
     except Exception:
         return CRASHED
     return 0
 
 
 def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
-    """Return this machine's GPUs if the workers train the jobs directly, without starting host processes."""
+    """Return the ids of the GPUs to divide among a study's workers. Empty if the workers do not train on GPUs."""
     engines = [job.scenario.engine for job in jobs]
     if any(engine.kind != "serial" for engine in engines) or {*map(requested_device, engines)} == {"cpu"}:
         return []
@@ -198,52 +200,52 @@ def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
     return gpu.list_visible_gpus()
 
 
-def _load(modules: Sequence[str], signals: StopSignals) -> None:
+def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
     for name in modules:
-        with signals.deferring():  # an interrupted import would leave a notebook with a half-loaded library
+        with signals.deferring():  # An interrupt would leave a notebook with a partly loaded library.
             import_module(name)
 
 
-def _has_expensive_rounds(jobs: Sequence[RunJob], batch: SequentialRunner, *, here: bool) -> bool:
-    """Return whether runs with few rounds are expensive enough to use all cores.
+def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, here: bool) -> bool:
+    """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores.
 
-    The estimate uses the first and last run of the lowest seed. `batch` caches the data that the study starts with.
+    The estimate uses the first and last run of the lowest seed. `runner` caches the data that the study starts with.
     """
-    own = all(job.scenario.engine.kind == "serial" for job in jobs)
-    if not own or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= WORTH:
+    is_serial = all(job.scenario.engine.kind == "serial" for job in jobs)
+    if not is_serial or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= WORTH:
         return False
     if not here and any(job.inputs for job in jobs):
-        return True  # user files could crash this process, and a second worker adds little cost
+        return True  # User files could crash this process, and a second worker costs little.
     from fedsim.engine.experiment import build
     from fedsim.engine.run.auto_engine import estimate_training_seconds
 
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)
     built = (
-        build(job.scenario, batch.load_data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first)
+        build(job.scenario, runner.load_data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first)
     )
     try:
-        return any(len(jobs) * estimate_training_seconds(one) > WORTH_S for one in built)
-    except Exception:  # the run itself will hit this error and report it
+        return any(len(jobs) * estimate_training_seconds(experiment) > WORTH_S for experiment in built)
+    except Exception:  # The run itself will hit this error and report it.
         return False
 
 
 def _wait_for_worker(workers: Sequence[_Worker]) -> list[_Worker]:
-    """Wait until a busy worker has answered or died."""
+    """Wait until at least one busy worker process has sent a result or died, and return those workers."""
     busy = [worker for worker in workers if worker.is_busy]
     answers = wait([worker.connection for worker in busy])
     return [worker for worker in busy if worker.connection in answers]
 
 
 class _Worker:
-    """One worker process and its current jobs. The process is restarted if it dies."""
+    """One worker process of a study and the runs that it is executing. The process is restarted if it dies."""
 
     def __init__(self, signals: StopSignals, hosts: int, gpu: str | None = None) -> None:
         self._signals = signals
         self._hosts, self._gpu = hosts, gpu
         self._process: WorkerProcess | None = None
         self._jobs: Numbered = {}
-        self._many = False
+        self._has_several_jobs = False
         self.connection: Any = None
 
     @property
@@ -251,15 +253,15 @@ class _Worker:
         return bool(self._jobs)
 
     def send_jobs(self, jobs: Numbered) -> None:
-        """Send jobs to the process, starting it if necessary."""
-        self._jobs, self._many = dict(jobs), len(jobs) > 1
+        """Send a group of runs to the worker process, and start the process if necessary."""
+        self._jobs, self._has_several_jobs = dict(jobs), len(jobs) > 1
         if self._process is None or not self._process.is_running():
             self.stop()
-            with self._signals.deferring():  # an interrupt here would leave an untracked process
+            with self._signals.deferring():  # An interrupt here would leave an untracked process.
                 self._start()
         sent = {
-            place: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.anew)
-            for place, job in jobs.items()
+            index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.anew)
+            for index, job in jobs.items()
         }
         self.connection.send(sent)
 
@@ -272,38 +274,38 @@ class _Worker:
 
         If the process died while it had a single job, that job fails with the cause of death as its error.
         """
-        ended: list[tuple[int, RunResult]] = []
+        results: list[tuple[int, RunResult]] = []
         try:
-            # wait for one result, then take all that are ready
-            while self._jobs and (not ended or self.connection.poll()):
-                place, status, exit_code, error = self.connection.recv()
-                folder = self._jobs.pop(place).folder
-                ended.append((place, RunResult(folder, status, summary_in(folder), exit_code, error)))
+            # Wait for one result, then take all that are ready.
+            while self._jobs and (not results or self.connection.poll()):
+                index, status, exit_code, error = self.connection.recv()
+                folder = self._jobs.pop(index).folder
+                results.append((index, RunResult(folder, status, summary_in(folder), exit_code, error)))
         except (EOFError, ConnectionResetError):
-            reason, left, self._jobs = self._describe_exit(), self._jobs, {}
-            if self._many:
-                return ended, left
-            for place, job in left.items():
-                ended.append((place, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, reason)))
-        return ended, {}
+            reason, unfinished, self._jobs = self._describe_exit(), self._jobs, {}
+            if self._has_several_jobs:
+                return results, unfinished
+            for index, job in unfinished.items():
+                results.append((index, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, reason)))
+        return results, {}
 
     def _describe_exit(self) -> str:
         assert self._process is not None, "a job has a process"
         code = self._process.stop(GRACE_S)
         self._process, self.connection = None, None
         if code < 0:
-            return f"its process was killed by {signal.Signals(-code).name}" + (
+            return f"the worker process was killed by {signal.Signals(-code).name}" + (
                 ", possibly because it ran out of memory" if -code == signal.SIGKILL else ""
             )
-        return f"its process ended with exit code {code}"
+        return f"the worker process ended with exit code {code}"
 
     def ask_to_end(self) -> None:
-        """Let an idle process end, and ask a busy one to save its run and end."""
+        """Ask the worker process to exit, without waiting. A busy worker first saves its runs."""
         if self._process is None:
             return
         if self.is_busy:
             self._process.terminate()
-        self.connection.close()  # an idle worker exits when it reads EOF
+        self.connection.close()  # An idle worker exits when it reads EOF.
 
     def stop(self) -> None:
         """Wait for the process to exit, and kill it after the grace period."""
@@ -313,24 +315,24 @@ class _Worker:
 
 
 def _serve_jobs(hosts: int, gpu: str | None, connection: Connection) -> None:
-    """Run the jobs that arrive on the connection until the study closes it."""
+    """Execute the runs that the parent process sends, and send back their results, until it closes the connection."""
     if gpu is not None:
         os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.
-    signals = get_stop_signals()  # the handler that a Ray session restores
+    signals = get_stop_signals()  # A Ray session restores this handler.
     signals.led = True
 
-    def done(place: int, found: RunResult) -> None:
-        connection.send((place, found.status, found.exit_code, found.error))
+    def send_result(index: int, result: RunResult) -> None:
+        connection.send((index, result.status, result.exit_code, result.error))
 
     try:
-        with signals.handling(), SequentialRunner(signals, hosts) as batch:
-            # it was blocked until the handler was installed
+        with signals.handling(), SequentialRunner(signals, hosts) as runner:
+            # SIGTERM was blocked until the handler was installed.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             while True:
                 jobs = {
-                    place: RunJob(from_dict(mapping, folder=origin), folder, inputs, anew)
-                    for place, (mapping, origin, folder, inputs, anew) in connection.recv().items()
+                    index: RunJob(from_dict(mapping, folder=origin), folder, inputs, overwrite)
+                    for index, (mapping, origin, folder, inputs, overwrite) in connection.recv().items()
                 }
-                run_together({place: batch.run_job(job) for place, job in jobs.items()}, done)
+                run_together({index: runner.run_job(job) for index, job in jobs.items()}, send_result)
     except (EOFError, ConnectionError, Stopped):
-        pass  # the parent has closed the connection or stopped this worker
+        pass  # The parent has closed the connection or stopped this worker.

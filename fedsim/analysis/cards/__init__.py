@@ -1,1 +1,1 @@
-"""Results of cards. A card reproduces a paper's experiment and checks each of the paper's claims."""
+"""The results of `fedsim reproduce`, which runs a card (a paper's experiment) and tests the paper's claims."""

@@ -23,7 +23,7 @@ WORDS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided": "undec
 
 @dataclass(frozen=True)
 class ClaimResult:
-    """A claim with its verdict, the measured difference, and an optional explanatory note."""
+    """The result of testing one claim of a paper: the verdict, the measured difference and an optional note."""
 
     claim: Claim
     verdict: Verdict
@@ -32,11 +32,11 @@ class ClaimResult:
 
     @property
     def verdict_text(self) -> str:
-        """The verdict as displayed."""
+        """The verdict on a paper's claim as text: "holds", "fails" or "undecided at this power"."""
         return WORDS[self.verdict]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the claim's entry in card.json."""
+        """Return the claim, its verdict and the measured difference as a dict for card.json."""
         difference = {"mean": self.found.mean, "low": self.found.low, "high": self.found.high, "p": self.found.p_value}
         return {
             "says": self.claim.says,
@@ -49,62 +49,68 @@ class ClaimResult:
         }
 
 
-def check_claim(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | None = None) -> ClaimResult:
-    """Return the verdict on a claim, given one value per seed for its method (`ours`) and any other method (`theirs`).
+def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None) -> ClaimResult:
+    """Test a paper's claim that a method's metric is above, below or near that of another method or a number.
+
+    `values` holds one value per seed for the claim's method, and `other_values` does so for the other method, if any.
 
     The claim holds if the confidence interval of the mean difference lies entirely on the claimed side, and fails if it
     lies entirely on the other side. Otherwise, or with fewer than two seeds, it is undecided. Non-finite values are
     ignored.
 
     >>> claim = Claim(says="a is better", of="a", above="b")
-    >>> [check_claim(claim, ours, [0.5, 0.6]).verdict for ours in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
+    >>> [check_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
     ['holds', 'fails', 'undecided']
     """
     other = claim.other
-    base = [float(other)] * len(ours) if not isinstance(other, str) else [claim.times * b for b in theirs or ()]
-    return _check_difference(claim, paired_difference(ours, base), len(ours))
+    reference = (
+        [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
+    )
+    return _check_difference(claim, paired_difference(values, reference), len(values))
 
 
-def _check_difference(claim: Claim, found: PairedDifference, seeds: int) -> ClaimResult:
-    low, high = found.low, found.high
-    if found.count < 2:
-        why = "nothing was measured" if found.count == 0 else "an interval needs at least two seeds"
-        return ClaimResult(claim, "undecided", found, why)
+def _check_difference(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
+    low, high = difference.low, difference.high
+    if difference.count < 2:
+        reason = "the metric was not measured" if difference.count == 0 else "an interval needs at least two seeds"
+        return ClaimResult(claim, "undecided", difference, reason)
     if claim.side == "within":
         holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
     elif claim.side == "above":
         holds, fails = low > claim.by, high <= claim.by
     else:
         holds, fails = high < -claim.by, low >= -claim.by
-    lost = seeds - found.count
-    note = f"{lost} seed{'s' * (lost > 1)} without a value excluded" if lost else ""
-    return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", found, note)
+    excluded = seeds - difference.count
+    note = f"{excluded} seed{'s' * (excluded > 1)} without a value excluded" if excluded else ""
+    return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", difference, note)
 
 
-def check_rounds_claim(claim: Claim, ours: Sequence[RoundsToTarget], theirs: Sequence[RoundsToTarget]) -> ClaimResult:
-    """Return the verdict on a claim that compares two methods by the rounds they need to reach the target.
+def check_rounds_claim(
+    claim: Claim, rounds: Sequence[RoundsToTarget], other_rounds: Sequence[RoundsToTarget]
+) -> ClaimResult:
+    """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
 
     If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim
     without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
     """
-    if not any(one.censored for one in (*ours, *theirs)):
-        return _check_difference(claim, compute_rounds_difference(ours, theirs, claim.times), len(ours))
+    if not any(run.censored for run in (*rounds, *other_rounds)):
+        return _check_difference(claim, compute_rounds_difference(rounds, other_rounds, claim.times), len(rounds))
     # There is no mean difference, but the test uses all seeds.
-    none = replace(paired_difference([], []), count=len(ours))
-    missed = sum(one.censored for one in (*ours, *theirs))
-    never = f"{missed} run{'s' * (missed > 1)} never reached the target"
+    no_difference = replace(paired_difference([], []), count=len(rounds))
+    missed = sum(run.censored for run in (*rounds, *other_rounds))
+    missed_note = f"{missed} run{'s' * (missed > 1)} never reached the target"
     if claim.by or claim.times != 1 or claim.side == "within":
-        return ClaimResult(claim, "undecided", none, f"{never}: the difference cannot be computed")
-    z, p = log_rank_z(ours, theirs)
-    note = f"{never}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": nothing to compare")
+        return ClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
+    z, p = log_rank_z(rounds, other_rounds)
+    note = f"{missed_note}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": too few runs reached the target")
     if not isfinite(p) or p >= 1 - LEVEL or z == 0:
-        return ClaimResult(claim, "undecided", none, note)
+        return ClaimResult(claim, "undecided", no_difference, note)
     sooner = z > 0
-    return ClaimResult(claim, "holds" if sooner == (claim.side == "below") else "fails", none, note)
+    return ClaimResult(claim, "holds" if sooner == (claim.side == "below") else "fails", no_difference, note)
 
 
-def check_rounds_limit(claim: Claim, ours: Sequence[RoundsToTarget]) -> ClaimResult:
-    """Return the verdict on a claim that compares a method's rounds to reach the target with a fixed number.
+def check_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimResult:
+    """Test a paper's claim that a method reaches a target value in fewer or more than a fixed number of rounds.
 
     A run that never reached the target counts with its last round, which is a lower bound. Such runs can therefore
     show that more rounds are needed than the number, but never that fewer are enough.
@@ -116,10 +122,10 @@ def check_rounds_limit(claim: Claim, ours: Sequence[RoundsToTarget]) -> ClaimRes
     ['undecided', 'fails']
     """
     limit = float(claim.other)
-    latest = paired_difference([one.round for one in ours], [limit] * len(ours))
-    earliest = paired_difference([one.earliest for one in ours], [limit] * len(ours))
-    result = _check_difference(claim, replace(latest, low=earliest.low), len(ours))
-    missed = sum(one.censored for one in ours)
+    latest = paired_difference([run.round for run in rounds], [limit] * len(rounds))
+    earliest = paired_difference([run.earliest for run in rounds], [limit] * len(rounds))
+    result = _check_difference(claim, replace(latest, low=earliest.low), len(rounds))
+    missed = sum(run.censored for run in rounds)
     if not missed:
         return result
     needs_more = earliest.low > (-claim.by if claim.side == "below" else claim.by)

@@ -1,4 +1,4 @@
-"""The output files of a card: the verdicts with their evidence, an HTML report, and the curves."""
+"""Read and write the output files of `fedsim reproduce`: the verdicts as JSON, an HTML report and the curves."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CARD_FORMAT = VersionedFormat("card result")
 
 
 def read_result(folder: Path) -> dict[str, Any]:
-    """Return the content of the card.json in a folder, in the current format.
+    """Read the card.json that `fedsim reproduce` wrote into a folder, and convert it to the current format.
 
     Raises
     ------
@@ -31,18 +31,18 @@ def read_result(folder: Path) -> dict[str, Any]:
     return CARD_FORMAT.upgrade(dict(json.loads((folder / RESULT).read_bytes())), folder / RESULT)
 
 
-def write(found: CardResult) -> None:
-    """Write card.json, report.html and the curves as PNG and SVG into the card's folder."""
-    folder, title = found.found.folder, found.card.title
+def write(result: CardResult) -> None:
+    """Write the results of reproducing a paper's experiment: card.json, report.html, and the curves as PNG and SVG."""
+    folder, title = result.found.folder, result.card.title
     content = json.dumps(
-        to_json_types({KEY: CARD_FORMAT.version, **found.as_json()}), indent=1, ensure_ascii=False, allow_nan=False
+        to_json_types({KEY: CARD_FORMAT.version, **result.as_json()}), indent=1, ensure_ascii=False, allow_nan=False
     )
     atomic_write(folder / RESULT, f"{content}\n".encode())
-    tables = [found.about, *found.tables, found.runs]
-    again = f"<pre>fedsim reproduce {escape(found.name)}{' --quick' if found.quick else ''}</pre>"
-    sections = [*map(PageSection.from_table, tables), PageSection("How to reproduce", again)]
-    atomic_write(folder / PAGE, page(title, found.found.panels, sections).encode())
-    if found.found.panels:
+    tables = [result.about, *result.tables, result.runs]
+    command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
+    sections = [*map(PageSection.from_table, tables), PageSection("How to reproduce", command)]
+    atomic_write(folder / PAGE, page(title, result.found.panels, sections).encode())
+    if result.found.panels:
         title = escape_control_characters(title)
-        atomic_write(folder / PICTURE, draw(title, found.found.panels))
-        atomic_write(folder / FIGURE, paper_figure.render_vector_figure(title, found.found.panels, "svg"))
+        atomic_write(folder / PICTURE, draw(title, result.found.panels))
+        atomic_write(folder / FIGURE, paper_figure.render_vector_figure(title, result.found.panels, "svg"))

@@ -18,16 +18,16 @@ from fedsim.scenario.claim import ROUNDS, At, Claim, describe_measure
 
 @dataclass(frozen=True)
 class CardResult:
-    """The result of running a card with `fedsim.reproduce`.
+    """The result of `fedsim reproduce`: the measurements of a paper's experiment (a card) and the tests of its claims.
 
     Attributes
     ----------
     name : the card's name.
     card : the card's configuration.
-    found : the comparison of the card's methods.
+    comparison : the comparison of the card's methods.
     quick : whether the reduced `--quick` version was run.
-    changed : the settings that `--set` and `--seeds` overrode.
-    data : SHA-256 of the data, by seed. For a method with its own data, the key is its label and the seed.
+    overrides : the settings that `--set` and `--seeds` overrode.
+    data_hashes : SHA-256 of the data, by seed. For a method with its own data, the key is its label and the seed.
     hours, cores : the hours spent on the runs, and the number of cores used.
     """
 
@@ -42,23 +42,25 @@ class CardResult:
 
     @cached_property
     def claim_results(self) -> tuple[ClaimResult, ...]:
-        """The verdict on every claim."""
+        """The result of testing each of the paper's claims against the measurements."""
         return tuple(map(self._check_claim, self.card.claims))
 
     def _check_claim(self, claim: Claim) -> ClaimResult:
         other = claim.other
         if claim.metric == ROUNDS:
-            ours = self.found.reached[claim.of]
+            rounds = self.found.reached[claim.of]
             if isinstance(other, str):
-                return check_rounds_claim(claim, ours, self.found.reached[other])
-            return check_rounds_limit(claim, ours)
-        theirs = self._get_values(claim.metric, other, claim.at) if isinstance(other, str) else None
-        return check_claim(claim, self._get_values(claim.metric, claim.of, claim.at), theirs)
+                return check_rounds_claim(claim, rounds, self.found.reached[other])
+            return check_rounds_limit(claim, rounds)
+        other_values = self._get_values(claim.metric, other, claim.at) if isinstance(other, str) else None
+        return check_claim(claim, self._get_values(claim.metric, claim.of, claim.at), other_values)
 
     def _get_values(self, metric: str, label: str, at: At) -> list[float]:
         if at is not None:
             return self.found.values_at(metric, label, at)
-        measure = next((one for one in self.found.measures if metric in (one.name, one.metric)), None)
+        measure = next(
+            (candidate for candidate in self.found.measures if metric in (candidate.name, candidate.metric)), None
+        )
         return [float("nan")] * len(self.found.seeds) if measure is None else self.found.values(measure, label)
 
     def _format_measured(self, published: Published) -> str:
@@ -70,36 +72,44 @@ class CardResult:
 
     @property
     def claims(self) -> TextTable:
-        """The claims with their verdicts."""
+        """A table of the paper's claims, each with its verdict and the measured difference."""
         rows = tuple(
             (
-                one.claim.says,
-                one.verdict_text,
-                format_difference(one.found) if isfinite(one.found.mean) else "–",
-                str(one.found.count),
-                str(one.claim) + (f" ({one.note})" if one.note else ""),
+                result.claim.says,
+                result.verdict_text,
+                format_difference(result.found) if isfinite(result.found.mean) else "–",
+                str(result.found.count),
+                str(result.claim) + (f" ({result.note})" if result.note else ""),
             )
-            for one in self.claim_results
+            for result in self.claim_results
         )
         return TextTable("Claims", ("claim", "verdict", "difference [95 %]", "seeds", "checked"), rows)
 
     @property
     def published(self) -> TextTable | None:
-        """The paper's numbers next to the measured ones, or None if the card lists no published numbers."""
+        """A table of the paper's numbers next to the measured ones, or None if no published numbers are listed."""
         rows = []
-        for one in self.card.published:
-            theirs = f"{one.value:g}" + (f" ± {one.spread:g}" if one.spread is not None else "")
-            rows.append((one.of, describe_measure(one.metric, one.at), theirs, self._format_measured(one), one.where))
+        for number in self.card.published:
+            in_paper = f"{number.value:g}" + (f" ± {number.spread:g}" if number.spread is not None else "")
+            rows.append(
+                (
+                    number.of,
+                    describe_measure(number.metric, number.at),
+                    in_paper,
+                    self._format_measured(number),
+                    number.where,
+                )
+            )
         header = ("", "metric", "paper", "here (mean ± 95 %)", "where")
         return TextTable("Published numbers", header, tuple(rows)) if rows else None
 
     @property
     def runs(self) -> TextTable:
-        """The runs, with the hashes that identify their inputs and results."""
+        """A table of all runs, with the hashes of their scenario, participation schedule, parameters and data."""
         rows = []
         for entry in self.found.entries:
-            about = entry.outcome.summary
-            hashes = (str(about.get(key) or "")[:16] for key in ("scenario_hash", "schedule_hash", "params_sha256"))
+            summary = entry.outcome.summary
+            hashes = (str(summary.get(key) or "")[:16] for key in ("scenario_hash", "schedule_hash", "params_sha256"))
             data = self.data.get(f"{entry.label} {entry.seed}", self.data.get(str(entry.seed), ""))
             rows.append((entry.label, str(entry.seed), entry.outcome.status, *hashes, data[:16]))
         header = ("", "seed", "state", "scenario hash", "schedule hash", "parameters (sha256)", "data (sha256)")
@@ -107,7 +117,7 @@ class CardResult:
 
     @property
     def about(self) -> TextTable:
-        """The paper and code that the card is based on, fedsim's own choices, and how the card was run."""
+        """A table of the source paper and code, the differences from the paper, the seeds and the running time."""
         source, hours = self.card.source, self.card.hours
         expected = hours.quick if self.quick else hours.full
         rows = [("paper", source.paper), ("code", source.code), ("commit read", source.commit)]
@@ -119,7 +129,7 @@ class CardResult:
 
     @property
     def tables(self) -> list[TextTable]:
-        """All tables: the claims, the published numbers, and the measurements."""
+        """The result tables: the paper's claims, its published numbers, and the measured metrics."""
         return [self.claims, *(table for _, table in self._measured)]
 
     @cached_property
@@ -131,8 +141,8 @@ class CardResult:
 
     def as_json(self) -> dict[str, Any]:
         """Return the content of card.json: verdicts, tables, the values of each run, and hashes."""
-        found = self.found.as_json()
-        for strategy in found["strategies"]:
+        comparison = self.found.as_json()
+        for strategy in comparison["strategies"]:
             for run in strategy["runs"]:
                 run["folder"] = run["folder"].rpartition("/")[2]
                 run["error"] = run["error"].replace(str(self.found.folder), ".")
@@ -143,18 +153,18 @@ class CardResult:
             "changed": self.changed,
             "source": vars(self.card.source),
             "ours": self.card.ours,
-            "claims": [one.as_json() for one in self.claim_results],
+            "claims": [result.as_json() for result in self.claim_results],
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data),
             "schedules": self._collect_schedule_hashes(),
             "tables": [{"metric": metric, **vars(table)} for metric, table in self._measured],
-            "comparison": found,
+            "comparison": comparison,
         }
 
     def _collect_schedule_hashes(self) -> dict[str, str]:
-        """Return the participation schedules' hashes by seed, or by label and seed if a method has its own setting."""
-        found: dict[str, str] = {}
+        """Return the hash of the participation schedule by seed, or by label and seed for a variant that differs."""
+        hashes: dict[str, str] = {}
         for entry in self.found.entries:
             key = f"{entry.label} {entry.seed}" if entry.label in self.found.marks else str(entry.seed)
-            found.setdefault(key, str(entry.outcome.summary.get("schedule_hash") or ""))
-        return found
+            hashes.setdefault(key, str(entry.outcome.summary.get("schedule_hash") or ""))
+        return hashes

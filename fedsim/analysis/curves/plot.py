@@ -1,4 +1,4 @@
-"""Draw a `Figure` specification from stored runs: one curve per group of runs, with a band over seeds."""
+"""Plot the metrics of stored runs as `fedsim figure` does: one curve per strategy, with a band over seeds."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ MAX_POINTS = 400
 
 @dataclass(frozen=True)
 class CurveFigure:
-    """A figure of metric curves for the stored runs in `rows`. `asked` holds the settings: metrics, axes, panels."""
+    """A figure of metric curves for runs in the results database. `config` sets its metrics, x axis and subplots."""
 
     store: Store
     rows: tuple[RunRow, ...]
@@ -52,7 +52,7 @@ class CurveFigure:
 
     @cached_property
     def title(self) -> str:
-        """The runs' common scenario name, or the number of runs if they have none."""
+        """The figure's title: the scenario name that the runs share, or else the number of runs."""
         return find_common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
 
     @property
@@ -61,82 +61,85 @@ class CurveFigure:
 
     @cached_property
     def metrics(self) -> tuple[str, ...]:
-        """The metrics on the y axes. Raises ScenarioError for one that no run has."""
-        there = sorted({name for row in self.rows for name in list_metric_names(self.store, row.run)})
+        """The names of the metrics to plot. Raises ScenarioError if none of the runs has a requested metric."""
+        available = sorted({name for row in self.rows for name in list_metric_names(self.store, row.run)})
         wanted = [("--y", name) for name in self.asked.y or ()] + [("--x", self._x_source)] * (self.asked.x != ROUND)
-        lacking = [
-            f"{key}: these runs have no metric {name}{did_you_mean(name, there)}"
+        problems = [
+            f"{key}: these runs have no metric {name}{did_you_mean(name, available)}"
             for key, name in wanted
-            if name not in there
+            if name not in available
         ]
-        if lacking:
-            raise ScenarioError("\n".join(lacking))
+        if problems:
+            raise ScenarioError("\n".join(problems))
         if self.asked.y is not None:
             return self.asked.y
-        first = next((name for name in HEADLINES if name in there), None)
+        first = next((name for name in HEADLINES if name in available), None)
         if first is None:
-            raise ScenarioError(f"--y: choose a metric; these runs have {', '.join(there) or 'none yet'}")
+            raise ScenarioError(f"--y: choose a metric to plot; the runs have {', '.join(available) or 'none yet'}")
         return (first,)
 
     @cached_property
     def series_by_run(self) -> Mapping[Pair, Series]:
-        """The measured (rounds, values) by run and metric."""
+        """The (rounds, values) arrays to plot, read from the results database, by (run id, metric)."""
         wanted = {*self.metrics, self._x_source} - {ROUND}
         return read_series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     def _iterate_facets(self) -> Iterator[tuple[str, list[RunDescription]]]:
-        """Yield each panel's caption and runs: all runs, or one set per value of the `panels` key."""
+        """Yield the caption and runs of each subplot: one per value of the `--panels` key, or one with all runs."""
         ordered = sorted(self.rows, key=lambda row: row.started)
         names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
-        abouts = [describe_stored_run(row, name) for name, row in zip(names, ordered, strict=True)]
+        runs = [describe_stored_run(row, name) for name, row in zip(names, ordered, strict=True)]
         key = self.asked.panels
         if key is None:
-            yield "", abouts
+            yield "", runs
             return
-        leaves = {one.run: flatten_yaml(one.scenario) for one in abouts}
-        known = {name for one in leaves.values() for name in one}
+        settings = {item.run: flatten_yaml(item.scenario) for item in runs}
+        known = {name for item in settings.values() for name in item}
         if key not in known:
             raise ScenarioError(f"--panels: these runs' scenarios have no key {key}{did_you_mean(key, known)}")
-        for value in dict.fromkeys(leaves[one.run].get(key, "null") for one in abouts):
-            yield f"{key.rpartition('.')[2]} {value}", [a for a in abouts if leaves[a.run].get(key, "null") == value]
+        for value in dict.fromkeys(settings[item.run].get(key, "null") for item in runs):
+            yield (
+                f"{key.rpartition('.')[2]} {value}",
+                [run for run in runs if settings[run.run].get(key, "null") == value],
+            )
 
     @property
     def not_counted(self) -> str:
-        """A description of the runs that are excluded from the curves, or an empty string."""
+        """A note on the failed, unfinished or repeated runs that the curves omit, or an empty string."""
         return describe_excluded_runs(
-            group for _, abouts in self._iterate_facets() for group in group_by_scenario(abouts) if group.results
+            group for _, runs in self._iterate_facets() for group in group_by_scenario(runs) if group.results
         )
 
     @cached_property
     def panels(self) -> list[Panel]:
-        """The plots: one for each metric and each value of the scenario key that splits the runs (`--panels`)."""
-        made = []
-        for word, abouts in self._iterate_facets():
-            together = group_by_scenario(abouts)
+        """The subplots: one for each metric and each value of the scenario key given with `--panels`."""
+        subplots = []
+        for caption, runs in self._iterate_facets():
+            groups = group_by_scenario(runs)
             for metric in self.metrics:
-                curves = {group.label: self._compute_curve(group, metric) for group in together}
+                curves = {group.label: self._compute_curve(group, metric) for group in groups}
                 curves = {label: curve for label, curve in curves.items() if len(curve.rounds)}
-                title = ", ".join(filter(None, (get_display_name(metric), word)))
+                title = ", ".join(filter(None, (get_display_name(metric), caption)))
                 if curves:
-                    made.append(Panel(title, curves, metric, over=self.asked.x))
-        if not made:
-            raise ScenarioError("these runs have no values to plot yet")
-        return made
+                    subplots.append(Panel(title, curves, metric, over=self.asked.x))
+        if not subplots:
+            raise ScenarioError("the selected runs have no metric values to plot yet; wait for their first evaluation")
+        return subplots
 
     def _compute_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
-        """Return a group's band for a metric. The x values are rounds, or the x metric's mean over seeds."""
+        """Return a metric's mean curve and confidence band over the seeds of one scenario, on the chosen x axis."""
         wanted = {metric, self._x_source} - {ROUND}
-        runs = [run for run in group.by_seed.values() if all((run, one) in self.series_by_run for one in wanted)]
-        found = compute_band(
+        runs = [run for run in group.by_seed.values() if all((run, name) in self.series_by_run for name in wanted)]
+        band = compute_band(
             [self.series_by_run[run, metric] for run in runs], places=MAX_POINTS, ended=bool(group.results)
         )
-        found = found.clip_to_range(*get_metric_bounds(metric))
+        band = band.clip_to_range(*get_metric_bounds(metric))
         if self.asked.x == ROUND:
-            return found
-        return replace_x_axis(found, self.asked.x, [self.series_by_run[run, self._x_source] for run in runs])
+            return band
+        return replace_x_axis(band, self.asked.x, [self.series_by_run[run, self._x_source] for run in runs])
 
     def render(self, kind: Kind, only: Panel | None = None) -> bytes:
-        """Render the figure, or the panel `only`, in the format `kind`. PDF and SVG are sized for a paper."""
+        """Return the figure, or the single subplot `only`, as PDF, SVG, PNG or HTML. PDF and SVG are paper-sized."""
         title, panels = escape_control_characters(self.title), self.panels if only is None else [only]
         if kind == "png":
             return draw(title, panels)
@@ -145,17 +148,17 @@ class CurveFigure:
         return paper_figure.render_vector_figure(title, panels, kind, self.asked.width)
 
     def render_panels(self, kind: Kind) -> dict[str, bytes]:
-        """Render each panel separately. The keys are suitable as file names."""
+        """Render each subplot as a separate file. Returns the contents by a name derived from the subplot's title."""
         return {re.sub(r"\W+", "-", panel.title).strip("-"): self.render(kind, panel) for panel in self.panels}
 
 
-def write_study_figure(folder: Path, runs: Iterable[RunResult], asked: Figure) -> None:
+def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) -> None:
     """Write figure.pdf for the runs of a comparison or sweep. Logs a warning if they lack a requested metric."""
-    ids = [str(one.summary["run"]) for one in runs if "store" in one.summary]
+    ids = [str(run.summary["run"]) for run in runs if "store" in run.summary]
     if ids:
-        with open_for_reading(folder) as opened:
-            if rows := tuple(opened.runs(ids)):
+        with open_for_reading(folder) as store:
+            if rows := tuple(store.runs(ids)):
                 try:
-                    atomic_write(folder / FIGURE_FILE, CurveFigure(opened, rows, asked).render("pdf"))
+                    atomic_write(folder / FIGURE_FILE, CurveFigure(store, rows, config).render("pdf"))
                 except ScenarioError as error:  # Training has finished, so this should not fail the command.
                     log.warning("%s was not written: %s", FIGURE_FILE, error)

@@ -14,38 +14,38 @@ from fedsim.metrics.registry import get_metric_or_placeholder
 Measured = tuple[Rounds, Vector]
 UP = "bytes_up"
 SENT = ("bytes_exchanged", UP)
-"""The metrics for client traffic, by priority. In gossip, models go to neighbors and only reports are uploaded."""
+"""The metrics for the bytes that clients send. The first that a run reports is used; gossip runs report both."""
 TIME, UPDATES = "virtual_s", "client_updates"
 ALIKE = 1.01
 """If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
 
 
 def replace_x_axis(curve: ConfidenceBand, metric: str, measured: Sequence[Measured]) -> ConfidenceBand:
-    """Replace a curve's rounds by the values of `metric` in these rounds, averaged over the seeds in `measured`."""
-    ways = [accumulate_x_values(metric, one) for one in measured]
-    if not ways:
+    """Change a curve's x values from rounds to another metric, such as bytes sent, averaged over the seeds."""
+    x_series = [accumulate_x_values(metric, series) for series in measured]
+    if not x_series:
         return compute_band([])
-    places = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in ways], axis=0)
-    return replace(curve, rounds=places)
+    x_values = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in x_series], axis=0)
+    return replace(curve, rounds=x_values)
 
 
 def find_source(axis: str) -> str:
-    """Return the stored metric from which an x axis is computed. Client updates are computed from `cohort_size`."""
+    """Return the recorded metric from which an x axis is computed, such as `cohort_size` for `client_updates`."""
     return "cohort_size" if axis == UPDATES else axis
 
 
-def accumulate_x_values(metric: str, found: Measured) -> Measured:
-    """Convert a stored series to x values for the axis `metric`. Per-round amounts become totals that start at 0."""
-    (rounds, values), about = found, get_metric_or_placeholder(metric)
-    if about.adds_up or metric == UPDATES:
+def accumulate_x_values(metric: str, series: Measured) -> Measured:
+    """Convert a metric's (rounds, values) to x coordinates. Per-round amounts, such as bytes, become running totals."""
+    (rounds, values), definition = series, get_metric_or_placeholder(metric)
+    if definition.adds_up or metric == UPDATES:
         values = np.cumsum(np.nan_to_num(values))
-    if rounds[0] > 0 and (about.unit in ("bytes", "s") or metric == UPDATES):
+    if rounds[0] > 0 and (definition.unit in ("bytes", "s") or metric == UPDATES):
         rounds, values = np.concatenate([[0], rounds]), np.concatenate([[0.0], values])
     return rounds, values
 
 
 def plot_against_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | None:
-    """Return the panel plotted against cumulative bytes sent, or None if all curves sent about the same amount.
+    """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
 
     `sent` maps each label to one series of bytes per round for each seed.
     """

@@ -14,7 +14,7 @@ Vector = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class ChartAxis:
-    """An axis from `low` to `high`. The limits are finite and distinct, and positive on a log axis."""
+    """An axis of an HTML chart, from `low` to `high`. The limits are finite and distinct, and positive if `log`."""
 
     low: float
     high: float
@@ -25,8 +25,8 @@ class ChartAxis:
     @classmethod
     def from_values(cls, values: Vector, *, log: bool = False, whole: bool = False, margin: float = 0.04) -> ChartAxis:
         """Return an axis that covers the finite `values` with a small margin."""
-        there = values[np.isfinite(values)]
-        low, high = (float(there.min()), float(there.max())) if len(there) else (0.0, 1.0)
+        finite = values[np.isfinite(values)]
+        low, high = (float(finite.min()), float(finite.max())) if len(finite) else (0.0, 1.0)
         if log:
             return cls(low / 1.15, high * 1.15, True, whole)
         padding = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
@@ -34,14 +34,14 @@ class ChartAxis:
 
     def to_positions(self, values: Any) -> Vector:
         """Map values to positions: 0 at the low end of the axis and 1 at the high end."""
-        given, ends = np.asarray(values, np.float64), np.array([self.low, self.high])
+        points, limits = np.asarray(values, np.float64), np.array([self.low, self.high])
         if self.log:
             with np.errstate(divide="ignore", invalid="ignore"):
-                given, ends = np.log10(given), np.log10(ends)
-        return np.asarray((given - ends[0]) / (ends[1] - ends[0]), np.float64)
+                points, limits = np.log10(points), np.log10(limits)
+        return np.asarray((points - limits[0]) / (limits[1] - limits[0]), np.float64)
 
-    def compute_ticks(self, most: int = 6) -> list[tuple[float, str]]:
-        """Return the position and label of each tick.
+    def compute_ticks(self, max_ticks: int = 6) -> list[tuple[float, str]]:
+        """Return the position (0 to 1) and the label of each tick on a chart's axis.
 
         >>> ChartAxis(0, 1).compute_ticks(4)
         [(0.0, '0'), (0.25, '0.25'), (0.5, '0.5'), (0.75, '0.75'), (1.0, '1')]
@@ -53,12 +53,12 @@ class ChartAxis:
         if self.log:
             decades = range(floor(log10(self.low)), ceil(log10(self.high)) + 1)
             steps = (1, 2, 5) if self.high / self.low < 100 else (1,)
-            found = [step * 10.0**decade for decade in decades for step in steps]
+            ticks = [step * 10.0**decade for decade in decades for step in steps]
         else:
-            locator = MaxNLocator(most, steps=[1, 2, 2.5, 5, 10], integer=self.whole)
-            found = [float(value) for value in locator.tick_values(self.low, self.high)]
-        # a tick may miss the end by a rounding error
-        inside = [value for value in found if self.low <= value * (1 + 1e-12) and value <= self.high * (1 + 1e-12)]
+            locator = MaxNLocator(max_ticks, steps=[1, 2, 2.5, 5, 10], integer=self.whole)
+            ticks = [float(value) for value in locator.tick_values(self.low, self.high)]
+        # A tick at the end of the axis may lie outside it by a rounding error.
+        inside = [value for value in ticks if self.low <= value * (1 + 1e-12) and value <= self.high * (1 + 1e-12)]
         return [(round(float(self.to_positions(value)), 6), _format_tick(value)) for value in inside]
 
 

@@ -22,63 +22,70 @@ Vector = npt.NDArray[np.float64]
 
 
 def render_curves(panel: Panel, labels: Sequence[str]) -> str:
-    """Return the HTML for a panel's curves and bands. A label's index in `labels` determines its color."""
-    least = panel.log_axis_floor
-    drawn = {label: _keep_positive_points(curve) if least else curve for label, curve in panel.curves.items()}
+    """Return an HTML line chart of mean curves with confidence bands. A label's index in `labels` sets its color."""
+    log_floor = panel.log_axis_floor
+    drawn = {label: _keep_positive_points(curve) if log_floor else curve for label, curve in panel.curves.items()}
     x = ChartAxis.from_values(
         np.concatenate([c.rounds for c in drawn.values()]), whole=panel.over == "round", margin=0.0
     )
     values = [c.mean for c in drawn.values()]
-    if not least:
+    if not log_floor:
         values += [end for c in drawn.values() for end in (c.low, c.high)]
     y = ChartAxis.from_values(
         np.concatenate([*values, [] if panel.target is None else [panel.target]]),
-        log=bool(least),
-        whole=get_metric_or_placeholder(panel.metric).whole and not least,
+        log=bool(log_floor),
+        whole=get_metric_or_placeholder(panel.metric).whole and not log_floor,
     )
     shapes = []
     for label, curve in drawn.items():
         k = labels.index(label)
         if (curve.count > 1).any():
-            there = np.isfinite(curve.high)
-            low = np.maximum(curve.low, y.low) if least else curve.low
+            finite = np.isfinite(curve.high)
+            low = np.maximum(curve.low, y.low) if log_floor else curve.low
             # The band's outline runs forward along the top and back along the bottom.
-            across = np.concatenate([curve.rounds[there], curve.rounds[there][::-1]])
-            up = np.concatenate([np.minimum(curve.high, y.high)[there], low[there][::-1]])
+            outline_x = np.concatenate([curve.rounds[finite], curve.rounds[finite][::-1]])
+            outline_y = np.concatenate([np.minimum(curve.high, y.high)[finite], low[finite][::-1]])
             shapes.append(
                 f'<polygon class="s{k} c{k % COLOURS}" '
-                f'points="{_format_svg_points(x.to_positions(across), y.to_positions(up))}"/>'
+                f'points="{_format_svg_points(x.to_positions(outline_x), y.to_positions(outline_y))}"/>'
             )
         points = _format_svg_points(x.to_positions(curve.rounds), y.to_positions(curve.mean))
         shapes.append(f'<polyline class="s{k} c{k % COLOURS}" data-label="{escape(label)}" points="{points}"/>')
     if panel.target is not None:
-        place = 1000 * (1 - float(y.to_positions(panel.target)))
-        shapes.append(f'<line class="target" x1="0" x2="1000" y1="{place:.1f}" y2="{place:.1f}"/>')
-    ends = f"{x.low!r} {x.high!r} {y.low!r} {y.high!r} {'log' if y.log else 'linear'}"
+        target_y = 1000 * (1 - float(y.to_positions(panel.target)))
+        shapes.append(f'<line class="target" x1="0" x2="1000" y1="{target_y:.1f}" y2="{target_y:.1f}"/>')
+    limits = f"{x.low!r} {x.high!r} {y.low!r} {y.high!r} {'log' if y.log else 'linear'}"
     unit = f"<p class='unit'>{escape(panel.unit)}</p>" if panel.unit else ""
     body = (
-        f'<div class="plot" data-ends="{ends}" data-over="{escape(get_display_name(panel.over))}">'
+        f'<div class="plot" data-ends="{limits}" data-over="{escape(get_display_name(panel.over))}">'
         f"{_render_grid_lines(y)}"
         f'<svg viewBox="0 0 1000 1000" preserveAspectRatio="none" aria-hidden="true">{"".join(shapes)}</svg>'
-        f'{_tick_labels(x, y)}</div><p class="across">{escape(get_display_name(panel.over))}</p>'
+        f'{_render_tick_labels(x, y)}</div><p class="across">{escape(get_display_name(panel.over))}</p>'
     )
     return _render_figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
 
 
 def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
-    """Return the HTML for a forest plot. A dot is filled if its interval excludes zero."""
-    ends = [0.0, *(end for one in panel.rows.values() for end in (one.low, one.mean, one.high))]
+    """Return an HTML chart of the strategies' differences to the baseline. A filled dot is significant."""
+    ends = [
+        0.0,
+        *(end for difference in panel.rows.values() for end in (difference.low, difference.mean, difference.high)),
+    ]
     x = ChartAxis.from_values(np.array(ends))
     zero, rows = 100 * float(x.to_positions(0.0)), []
-    for row, (label, one) in enumerate(panel.rows.items()):
+    for row, (label, difference) in enumerate(panel.rows.items()):
         k = (labels.index(label) if label in labels else row) % COLOURS
-        low, mean, high = (100 * float(x.to_positions(value)) for value in (one.low, one.mean, one.high))
+        low, mean, high = (
+            100 * float(x.to_positions(value)) for value in (difference.low, difference.mean, difference.high)
+        )
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
-        dot = f'<b class="{"full" if one.verdict else "open"}" style="left:{mean:.2f}%"></b>'
-        description = f"{one.mean:.4g} [{one.low:.4g}, {one.high:.4g}], p = {one.p_value:.3g}"
+        dot = f'<b class="{"full" if difference.verdict else "open"}" style="left:{mean:.2f}%"></b>'
+        description = (
+            f"{difference.mean:.4g} [{difference.low:.4g}, {difference.high:.4g}], p = {difference.p_value:.3g}"
+        )
         rows.append(f'<li class="c{k}" title="{escape(description)}"><span>{escape(label)}</span>{bar}{dot}</li>')
     ticks = "".join(
-        f'<span class="x" style="left:{100 * place:.2f}%">{text}</span>' for place, text in x.compute_ticks(5)
+        f'<span class="x" style="left:{100 * position:.2f}%">{text}</span>' for position, text in x.compute_ticks(5)
     )
     body = (
         f'<div class="forest"><i class="zero" style="left:{zero:.2f}%"></i><ul>{"".join(rows)}</ul>{ticks}</div>'
@@ -95,24 +102,24 @@ def _render_figure(title: str, body: str, description: str) -> str:
 
 
 def _keep_positive_points(curve: ConfidenceBand) -> ConfidenceBand:
-    kept = curve.mean > 0
-    return ConfidenceBand(*(getattr(curve, name)[kept] for name in ("rounds", "mean", "low", "high", "count")))
+    positive = curve.mean > 0
+    return ConfidenceBand(*(getattr(curve, name)[positive] for name in ("rounds", "mean", "low", "high", "count")))
 
 
-def _format_svg_points(across: Vector, up: Vector) -> str:
-    there = np.isfinite(across) & np.isfinite(up)
-    pairs = zip((1000 * across[there]).tolist(), (1000 * (1 - up[there])).tolist(), strict=True)
+def _format_svg_points(x_positions: Vector, y_positions: Vector) -> str:
+    finite = np.isfinite(x_positions) & np.isfinite(y_positions)
+    pairs = zip((1000 * x_positions[finite]).tolist(), (1000 * (1 - y_positions[finite])).tolist(), strict=True)
     return " ".join(f"{x:.1f},{y:.1f}" for x, y in pairs)
 
 
 def _render_grid_lines(y: ChartAxis) -> str:
-    return "".join(f'<i style="bottom:{100 * place:.2f}%"></i>' for place, _ in y.compute_ticks())
+    return "".join(f'<i style="bottom:{100 * position:.2f}%"></i>' for position, _ in y.compute_ticks())
 
 
-def _tick_labels(x: ChartAxis, y: ChartAxis) -> str:
-    ups = "".join(
-        f'<span class="y" style="bottom:{100 * place:.2f}%">{text}</span>' for place, text in y.compute_ticks()
+def _render_tick_labels(x: ChartAxis, y: ChartAxis) -> str:
+    y_labels = "".join(
+        f'<span class="y" style="bottom:{100 * position:.2f}%">{text}</span>' for position, text in y.compute_ticks()
     )
-    return ups + "".join(
-        f'<span class="x" style="left:{100 * place:.2f}%">{text}</span>' for place, text in x.compute_ticks()
+    return y_labels + "".join(
+        f'<span class="x" style="left:{100 * position:.2f}%">{text}</span>' for position, text in x.compute_ticks()
     )

@@ -16,7 +16,7 @@ from fedsim.system.terminal import escape_control_characters
 
 @dataclass(frozen=True)
 class PageSection:
-    """A titled section below the charts. `body` is HTML. A `folded` section starts collapsed."""
+    """A titled section of an HTML report, below the charts. `body` is HTML. A `folded` section starts collapsed."""
 
     title: str
     body: str
@@ -24,19 +24,19 @@ class PageSection:
 
     @classmethod
     def from_table(cls, table: TextTable, *, folded: bool = False) -> PageSection:
-        """Return a table as a section; every cell is escaped."""
+        """Return a report section that shows a table. The text of every cell is HTML-escaped."""
         head = "".join(f'<th scope="col">{escape(cell)}</th>' for cell in table.header)
         rows = (
             f'<tr><th scope="row">{escape(row[0])}</th>{"".join(f"<td>{escape(cell)}</td>" for cell in row[1:])}</tr>'
             for row in table.rows
         )
-        made = f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
-        about = f'class="wide" tabindex="0" role="region" aria-label="{escape(table.title)}"'
-        return cls(table.title, f"<div {about}>{made}</div>", folded)
+        html = f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
+        attributes = f'class="wide" tabindex="0" role="region" aria-label="{escape(table.title)}"'
+        return cls(table.title, f"<div {attributes}>{html}</div>", folded)
 
     @property
     def name(self) -> str:
-        """The section's anchor in the page."""
+        """The HTML id that links use to jump to this section. It is derived from the title."""
         return re.sub(r"\W+", "-", self.title.partition(" (")[0].lower()).strip("-")
 
     def to_html(self) -> str:
@@ -77,7 +77,9 @@ def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[Pa
         chart.render_curves(panel, labels) if isinstance(panel, Panel) else chart.render_forest_plot(panel, labels)
         for panel in panels
     )
-    links = "".join(f'<li><a href="#{one.name}">{escape(one.title.partition(" (")[0])}</a></li>' for one in sections)
+    links = "".join(
+        f'<li><a href="#{section.name}">{escape(section.title.partition(" (")[0])}</a></li>' for section in sections
+    )
     package = files(__package__)
     style, script = ((package / name).read_text("utf-8") for name in ("look.css", "page.js"))
     return _PAGE.format(
@@ -87,7 +89,7 @@ def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[Pa
         links=f'<nav aria-label="Sections"><ul class="links">{links}</ul></nav>' if len(sections) > 2 else "",
         legend=f'<ul class="legend" aria-label="Curves">{legend}</ul>' if labels else "",
         charts=f'<div class="charts">{charts}</div>' if charts else "",
-        sections=escape_control_characters("".join(one.to_html() for one in sections)),
+        sections=escape_control_characters("".join(section.to_html() for section in sections)),
     )
 
 

@@ -1,4 +1,4 @@
-"""The cells of a phase map: each strategy's error relative to full participation, and the best strategy.
+"""The grid cells of `fedsim phase`: each strategy's update error in one setting, and the strategy with the lowest.
 
 Let g be the update under full participation and v a strategy's update. The probe estimates bias^2 = ||E v - g||^2 and
 variance = E ||v - E v||^2 for one round. Over K rounds the bias persists and the noise averages out, so the mean of K
@@ -28,7 +28,7 @@ MIN_ERROR = 1e-12
 
 @dataclass(frozen=True)
 class PhaseAxis:
-    """A scenario key and its values, in plotting order."""
+    """One axis of a phase map: the scenario key that it varies, and the key's values in plotting order."""
 
     key: str
     values: tuple[Any, ...]
@@ -49,13 +49,13 @@ class UpdateErrors:
     variance: Vector
 
     def compute_error_over_rounds(self, rounds: int) -> Vector:
-        """Return, for each seed, the squared error of the mean of `rounds` updates."""
+        """Return, for each seed, the squared error of the mean of `rounds` updates: bias^2 + variance / rounds."""
         return self.bias2 + self.variance / rounds
 
 
 @dataclass(frozen=True)
 class PhaseCell:
-    """One setting in the grid: its position, its axis values, and the errors of every strategy."""
+    """One setting in the grid of `fedsim phase`: its position, its x and y values, and each strategy's update error."""
 
     column: int
     row: int
@@ -67,50 +67,51 @@ class PhaseCell:
 
     @cached_property
     def log_errors(self) -> dict[str, Vector]:
-        """Each strategy's log error per seed. Logarithms are used because errors vary by orders of magnitude."""
+        """The logarithm of each strategy's update error, per seed. The errors vary by orders of magnitude."""
         return {
-            label: np.log(np.maximum(one.compute_error_over_rounds(self.rounds), MIN_ERROR))
-            for label, one in self.errors.items()
+            label: np.log(np.maximum(errors.compute_error_over_rounds(self.rounds), MIN_ERROR))
+            for label, errors in self.errors.items()
         }
 
     def compute_error(self, label: str) -> ConfidenceInterval:
-        """Return a strategy's error over the seeds: the geometric mean with its 95 % interval."""
+        """Return a strategy's update error as a geometric mean over seeds, with its 95% confidence interval."""
         return _exponentiate_interval(t_interval(self.log_errors[label]))
 
     @cached_property
     def ranking(self) -> list[str]:
-        """The strategies that have results in this cell, from the lowest error to the highest."""
+        """The labels of the strategies that have results in this setting, from lowest to highest update error."""
         means = {label: t_interval(logs).mean for label, logs in self.log_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
     def margins(self) -> dict[str, ConfidenceInterval]:
-        """The ratio of each other strategy's error to the lowest error, paired over seeds."""
+        """The ratio of each strategy's update error to that of the best strategy, paired over seeds."""
         if not self.ranking:
             return {}
-        least = self.log_errors[self.ranking[0]]
-        return {label: _exponentiate_interval(t_interval(self.log_errors[label] - least)) for label in self.ranking[1:]}
+        best = self.log_errors[self.ranking[0]]
+        return {label: _exponentiate_interval(t_interval(self.log_errors[label] - best)) for label in self.ranking[1:]}
 
     @property
     def winner(self) -> str | None:
-        """The strategy whose error is significantly lower than that of every other strategy, or None."""
+        """The strategy whose update error is significantly lower than that of every other strategy, or None."""
         clear = all(margin.low > 1 for margin in self.margins.values())
         return self.ranking[0] if self.ranking and clear else None
 
 
-def _exponentiate_interval(found: ConfidenceInterval) -> ConfidenceInterval:
-    """Exponentiate an interval of logarithms."""
-    mean, low, high = (float(np.exp(value)) for value in (found.mean, found.low, found.high))
-    return ConfidenceInterval(mean, low, high, found.count)
+def _exponentiate_interval(interval: ConfidenceInterval) -> ConfidenceInterval:
+    """Convert a confidence interval of logarithms back to the original scale."""
+    mean, low, high = (float(np.exp(value)) for value in (interval.mean, interval.low, interval.high))
+    return ConfidenceInterval(mean, low, high, interval.count)
 
 
 def find_border_cells(cells: Sequence[PhaseCell]) -> list[tuple[PhaseCell, str, str]]:
-    """Return (cell, its winner, the neighbor's winner) for each cell that borders a different winner, without repeats.
+    """Find the cells of a phase map whose best strategy differs from that of a neighboring cell.
 
+    Returns each distinct (cell, its best strategy, the neighbor's best strategy).
     Cells are neighbors if they are adjacent in a row or column after the cells without a winner are removed.
     """
     lines: dict[tuple[str, int], list[PhaseCell]] = {}
-    for cell in sorted(cells, key=lambda one: (one.row, one.column)):
+    for cell in sorted(cells, key=lambda cell: (cell.row, cell.column)):
         if cell.winner is not None:
             lines.setdefault(("row", cell.row), []).append(cell)
             lines.setdefault(("column", cell.column), []).append(cell)

@@ -10,9 +10,9 @@ from fedsim.system.files import atomic_write
 TABLE, BORDERS, PICTURE, FIGURE = "phase.csv", "borders.csv", "phase.png", "phase.pdf"
 
 
-def write(found: PhaseMap) -> None:
-    """Write the tables and figures into the map's folder."""
-    atomic_write(found.folder / TABLE, escape_text_cells(found.table).to_csv(index=False).encode())
-    atomic_write(found.folder / BORDERS, escape_text_cells(found.borders).to_csv(index=False).encode())
-    atomic_write(found.folder / PICTURE, draw(found, "png"))
-    atomic_write(found.folder / FIGURE, draw(found, "pdf"))
+def write(phase_map: PhaseMap) -> None:
+    """Write the CSV tables and the PNG and PDF figures of `fedsim phase` into its output folder."""
+    atomic_write(phase_map.folder / TABLE, escape_text_cells(phase_map.table).to_csv(index=False).encode())
+    atomic_write(phase_map.folder / BORDERS, escape_text_cells(phase_map.borders).to_csv(index=False).encode())
+    atomic_write(phase_map.folder / PICTURE, draw(phase_map, "png"))
+    atomic_write(phase_map.folder / FIGURE, draw(phase_map, "pdf"))

@@ -1,4 +1,4 @@
-"""The result of `fedsim phase`: the grid of cells, and the training runs that validate its borders."""
+"""The result of `fedsim phase`: the best strategy in each setting of a grid, and training runs that test it."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 @dataclass(frozen=True)
 class BorderValidation:
-    """Training runs that validate one border cell. They compare the cell's winner with its neighbor's winner.
+    """Training runs that test a phase map's prediction in a cell whose neighbor has a different best strategy.
 
     Attributes
     ----------
-    better, other : the strategy that is predicted to be better in this cell, and the other one.
+    predicted_winner, neighbor_winner : the strategies that are predicted to be best in this cell and in its neighbor.
     distances : for both strategies, the final ||w - w_full||^2 per seed. w_full is the model trained with full
         participation from the same initial parameters and on the same batches.
     losses : for both strategies, the final test loss per seed.
@@ -41,20 +41,23 @@ class BorderValidation:
 
     @property
     def distance(self) -> ConfidenceInterval:
-        """The log ratio of the distances, paired over seeds. A negative value confirms the prediction."""
-        # a distance of 0 has no logarithm
-        better, other = (np.log(np.maximum(one, np.finfo(float).tiny)) for one in self.distances)
+        """The log ratio of two strategies' distances to the model trained with full participation, paired over seeds.
+
+        A negative value means that the predicted winner ended closer.
+        """
+        # A distance of 0 has no logarithm.
+        better, other = (np.log(np.maximum(distances, np.finfo(float).tiny)) for distances in self.distances)
         return t_interval(better - other)
 
     @property
     def loss(self) -> ConfidenceInterval:
-        """The difference in test loss, paired over seeds. A negative value confirms the prediction."""
+        """The predicted winner's test loss minus the other strategy's, paired over seeds. Negative is as predicted."""
         return t_interval(self.losses[0] - self.losses[1])
 
 
 @dataclass(frozen=True)
 class ConfirmedShare:
-    """How many validation trials confirmed the predicted winner. It is printed with a 95% Wilson (1927) interval."""
+    """How often training confirmed the strategy that a phase map predicted to be best, out of `trials` tests."""
 
     confirmed: int
     trials: int
@@ -63,12 +66,16 @@ class ConfirmedShare:
 
     @classmethod
     def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmedShare:
-        """Count the trials, given one paired difference each. A negative mean difference confirms the prediction."""
-        known = [one for one in differences if one.count]
-        return cls(sum(one.mean < 0 for one in known), len(known), sum(one.low > 0 for one in known))
+        """Count the confirmed predictions, given one paired difference per test. A negative mean confirms one."""
+        measured = [difference for difference in differences if difference.count]
+        return cls(
+            sum(difference.mean < 0 for difference in measured),
+            len(measured),
+            sum(difference.low > 0 for difference in measured),
+        )
 
     def __str__(self) -> str:
-        """Format the counts for display.
+        """Format the number of confirmed predictions, with a 95% Wilson (1927) interval for their proportion.
 
         >>> str(ConfirmedShare(9, 10, 0)), str(ConfirmedShare(0, 0, 0))
         ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
@@ -86,7 +93,9 @@ class ConfirmedShare:
 
 @dataclass(frozen=True)
 class PhaseMap:
-    """The strategy with the lowest update error in each setting of a grid. This is the result of `fedsim.phase`.
+    """The result of `fedsim.phase`: the strategy with the lowest update error in each setting of a 2-D grid.
+
+    The error is measured against the update that full participation would give.
 
     Attributes
     ----------
@@ -95,8 +104,15 @@ class PhaseMap:
     strategies, seeds : the labels of the compared strategies, and the seeds.
     updates : K, the number of updates whose mean is evaluated. None means all updates of a run.
     cells : one cell per pair of values, with x varying fastest.
-    trials : the training runs that validate the borders.
-    failed : the runs that did not finish.
+    trials : the training runs that test the prediction where neighboring cells have different best strategies.
+    failed : the runs that failed or diverged.
+
+    Examples
+    --------
+    ::
+
+        phase_map = fedsim.phase("scenario.yaml", "client.lr=0.01..1", "client.local_steps=1,5")
+        print(phase_map.as_table().as_text())
     """
 
     name: str
@@ -113,33 +129,36 @@ class PhaseMap:
     @property
     def exit_code(self) -> int:
         """0 if all runs succeeded, otherwise the highest exit code."""
-        return max((one.exit_code for one in self.failed), default=0)
+        return max((run.exit_code for run in self.failed), default=0)
 
     @property
     def judged(self) -> str:
-        """A description of the updates whose error the map shows."""
+        """Text for titles that says how many updates the error is averaged over, such as "the mean of 5 updates"."""
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
     def nearer(self) -> ConfirmedShare:
-        """How often the predicted strategy ended closer to the full-participation model."""
+        """How often the strategy predicted to be best ended closer to the model trained with full participation."""
         return ConfirmedShare.from_differences([trial.distance for trial in self.trials])
 
     @property
     def lower(self) -> ConfirmedShare:
-        """How often the predicted strategy ended with the lower test loss."""
+        """How often the strategy predicted to be best ended with a lower test loss than its competitor."""
         return ConfirmedShare.from_differences([trial.loss for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
-        """A frame with one row per cell and strategy. Errors are relative to the squared norm of the full update."""
+        """A DataFrame with the bias, variance and error of each strategy in each cell of the grid.
+
+        The values are relative to the squared norm of the update under full participation.
+        """
         import pandas as pd
 
         return pd.DataFrame([_build_row(self, cell, label) for cell in self.cells for label in self.strategies])
 
     @property
     def borders(self) -> pd.DataFrame:
-        """A frame with one row per validation trial at a border: mean differences over seeds, with 95% intervals."""
+        """A DataFrame of the training runs that tested the predictions: differences in distance and loss per cell."""
         import pandas as pd
 
         columns = (self.x.key, self.y.key, "predicted", "against")
@@ -147,12 +166,16 @@ class PhaseMap:
         names = [f"{measure}{end}" for measure in measures for end in ("", "_low", "_high")]
         rows = []
         for trial in self.trials:
-            numbers = [value for one in (trial.distance, trial.loss) for value in (one.mean, one.low, one.high)]
+            numbers = [
+                value
+                for interval in (trial.distance, trial.loss)
+                for value in (interval.mean, interval.low, interval.high)
+            ]
             rows.append([trial.cell.x, trial.cell.y, trial.better, trial.other, *numbers, trial.distance.mean < 0])
         return pd.DataFrame(rows, columns=[*columns, *names, "confirmed"])
 
     def as_table(self) -> TextTable:
-        """Return the map as a grid of letters, with y increasing upward. Lowercase means no significant winner."""
+        """Return the phase map as text, with one letter for each cell's best strategy. Lowercase is not significant."""
         letters = dict(zip(self.strategies, LETTERS, strict=False))
         rows = []
         for row in reversed(range(len(self.y.values))):
@@ -171,11 +194,11 @@ def _choose_cell_letter(cell: PhaseCell, letters: Mapping[str, str]) -> str:
     return letter if cell.winner is not None else letter.lower()
 
 
-def _build_row(found: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
+def _build_row(phase_map: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
     errors, error, margin = cell.errors[label], cell.compute_error(label), cell.margins.get(label)
     return {
-        found.x.key: cell.x,
-        found.y.key: cell.y,
+        phase_map.x.key: cell.x,
+        phase_map.y.key: cell.y,
         "strategy": label,
         "bias2": t_interval(errors.bias2).mean,
         "variance": t_interval(errors.variance).mean,

@@ -1,4 +1,4 @@
-"""Draw a phase map. Each cell has its winner's color, and a larger margin gives a stronger color.
+"""Draw a phase map. Each cell has the color of its best strategy, and a larger lead gives a stronger color.
 
 Cells without a significant winner are hatched. Regions are labeled in place, and the colors suit color-blind readers.
 """
@@ -29,67 +29,69 @@ FIELD = 0.62
 _STYLE: dict[Any, Any] = STYLE | {"hatch.linewidth": 0.7, "pdf.fonttype": 42}
 
 
-def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
+def draw(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
     """Render a phase map as the bytes of a PNG or PDF file."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    columns, rows = len(found.x.values), len(found.y.values)
+    columns, rows = len(phase_map.x.values), len(phase_map.y.values)
     width, height = max(5.6, FIELD * columns + 1.2), FIELD * rows + 1.7
     with rc_context(_STYLE):
         figure = Figure(figsize=(width, height))
         figure.set_layout_engine("constrained", w_pad=0.1, h_pad=0.08, rect=(0, 0.42 / height, 1, 1 - 0.42 / height))
         axes = figure.add_subplot()
-        for cell in found.cells:
-            _draw_cell(axes, cell, found.strategies)
-        for label in found.strategies:
-            _label_region(axes, label, found.cells)
-        _mark_trials(axes, found)
-        _label_axes(axes, found.x, found.y)
-        subject = found.judged
-        axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(found.name)}")
-        figure.text(0.015, 0.1 / height, _format_legend(found), fontsize=8, va="bottom", linespacing=1.4)
+        for cell in phase_map.cells:
+            _draw_cell(axes, cell, phase_map.strategies)
+        for label in phase_map.strategies:
+            _label_region(axes, label, phase_map.cells)
+        _mark_trials(axes, phase_map)
+        _label_axes(axes, phase_map.x, phase_map.y)
+        subject = phase_map.judged
+        axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
+        figure.text(0.015, 0.1 / height, _format_legend(phase_map), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
-        about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {}
-        figure.savefig(file, format=kind, dpi=150, metadata=about | {"Title": escape_control_characters(found.name)})
+        metadata: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {}
+        figure.savefig(
+            file, format=kind, dpi=150, metadata=metadata | {"Title": escape_control_characters(phase_map.name)}
+        )
     return file.getvalue()
 
 
 def get_strategy_color(label: str, strategies: Sequence[str]) -> str:
-    """Return a strategy's color, which depends on its index."""
+    """Return the plot color of a strategy, which depends on its position in `strategies`."""
     return COLOURS[strategies.index(label) % len(COLOURS)]
 
 
 def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
-    """Draw one cell."""
+    """Fill one cell of a phase map with the color of its best strategy, hatched if the lead is not significant."""
     from matplotlib.patches import Rectangle
 
     corner = (cell.column - 0.5, cell.row - 0.5)
     if not cell.ranking:
         axes.add_patch(Rectangle(corner, 1, 1, facecolor="white", edgecolor=SOFT, hatch="xx", lw=0))
         return
-    shade = get_strategy_color(cell.ranking[0], strategies)
+    color = get_strategy_color(cell.ranking[0], strategies)
     if cell.winner is None:
-        axes.add_patch(Rectangle(corner, 1, 1, facecolor=shade, alpha=0.16, lw=0))
-        axes.add_patch(Rectangle(corner, 1, 1, fill=False, edgecolor=shade, hatch="///", lw=0, alpha=0.55))
+        axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.16, lw=0))
+        axes.add_patch(Rectangle(corner, 1, 1, fill=False, edgecolor=color, hatch="///", lw=0, alpha=0.55))
         return
-    margin = min((one.mean for one in cell.margins.values()), default=CLEAR)
+    margin = min((ratio.mean for ratio in cell.margins.values()), default=CLEAR)
     strength = min(1.0, log(max(margin, 1.0)) / log(CLEAR))
-    axes.add_patch(Rectangle(corner, 1, 1, facecolor=shade, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
+    axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
 
 
 def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
-    """Label a strategy's largest region. If it wins nowhere, use the cells where its lead is not significant."""
+    """Write a strategy's name on the largest region of the phase map where it wins, or else where it merely leads."""
     from matplotlib.patheffects import withStroke
 
-    own = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
-    if not own:
+    won = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
+    if not won:
         return
-    region = max(_find_connected_regions(own), key=len)
+    region = max(_find_connected_regions(won), key=len)
     middle = np.mean([(cell.column, cell.row) for cell in region], axis=0)
-    place = min(region, key=lambda cell: (abs(cell.row - middle[1]), abs(cell.column - middle[0])))
-    line = [cell.column for cell in region if cell.row == place.row]
-    first = last = place.column
+    anchor = min(region, key=lambda cell: (abs(cell.row - middle[1]), abs(cell.column - middle[0])))
+    line = [cell.column for cell in region if cell.row == anchor.row]
+    first = last = anchor.column
     while first - 1 in line:
         first -= 1
     while last + 1 in line:
@@ -97,7 +99,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
     text = label.replace(":", "\n") if last - first < len(label) * 0.12 else label
     axes.text(
         (first + last) / 2,
-        place.row,
+        anchor.row,
         text,
         ha="center",
         va="center",
@@ -110,34 +112,34 @@ def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
 
 
 def _find_connected_regions(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]:
-    """Split cells into connected regions."""
-    left = {(cell.column, cell.row): cell for cell in cells}
-    found = []
-    while left:
-        edge = [next(iter(left))]
+    """Split grid cells into groups that are connected horizontally or vertically."""
+    unvisited = {(cell.column, cell.row): cell for cell in cells}
+    regions = []
+    while unvisited:
+        frontier = [next(iter(unvisited))]
         region = []
-        while edge:
-            place = edge.pop()
-            if place in left:
-                region.append(left.pop(place))
-                column, row = place
-                edge += [(column - 1, row), (column + 1, row), (column, row - 1), (column, row + 1)]
-        found.append(region)
-    return found
+        while frontier:
+            position = frontier.pop()
+            if position in unvisited:
+                region.append(unvisited.pop(position))
+                column, row = position
+                frontier += [(column - 1, row), (column + 1, row), (column, row - 1), (column, row + 1)]
+        regions.append(region)
+    return regions
 
 
-def _mark_trials(axes: Axes, found: PhaseMap) -> None:
-    """Mark the outcome of each validation trial in a corner of its cell."""
+def _mark_trials(axes: Axes, phase_map: PhaseMap) -> None:
+    """Mark each tested cell of a phase map with a dot if training confirmed its winner, and otherwise a cross."""
     count: dict[tuple[int, int], int] = {}
-    for trial in found.trials:
+    for trial in phase_map.trials:
         if not trial.distance.count:
             continue
-        place = (trial.cell.column, trial.cell.row)
-        k = count[place] = count.get(place, -1) + 1
+        position = (trial.cell.column, trial.cell.row)
+        k = count[position] = count.get(position, -1) + 1
         marker: dict[str, Any] = (
             {"marker": "o", "ms": 3.2} if trial.distance.mean < 0 else {"marker": "x", "ms": 4.4, "mew": 1.5}
         )
-        axes.plot(place[0] + 0.36 - 0.19 * k, place[1] - 0.36, color=INK, zorder=6, **marker)
+        axes.plot(position[0] + 0.36 - 0.19 * k, position[1] - 0.36, color=INK, zorder=6, **marker)
 
 
 def _label_axes(axes: Axes, x: PhaseAxis, y: PhaseAxis) -> None:
@@ -158,9 +160,9 @@ def format_axis_value(value: Any) -> str:
     return text if len(text) <= 14 else f"{text[:13]}…"
 
 
-def _format_legend(found: PhaseMap) -> str:
+def _format_legend(phase_map: PhaseMap) -> str:
     strength = f"full color: runner-up has at least {CLEAR:g} times the error; hatched: no significant winner (95 %)"
-    if not found.trials:
+    if not phase_map.trials:
         return strength
-    agree = f"{found.nearer.confirmed} of {found.nearer.trials} pairs at borders"
+    agree = f"{phase_map.nearer.confirmed} of {phase_map.nearer.trials} pairs at borders"
     return f"{strength}\n● confirmed by training, × not confirmed: {agree}"

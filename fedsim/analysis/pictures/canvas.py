@@ -13,7 +13,7 @@ DPI = 130
 
 
 def create_figure(width: float, height: float) -> Figure:
-    """Return an empty figure whose width and height are given in inches."""
+    """Return an empty matplotlib figure, not registered with pyplot, whose width and height are given in inches."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -23,7 +23,7 @@ def create_figure(width: float, height: float) -> Figure:
 
 
 def render_png(figure: Figure, metadata: dict[str, str] | None = None) -> bytes:
-    """Return a figure as a PNG."""
+    """Return a matplotlib figure as the bytes of a PNG file."""
     file = io.BytesIO()
     figure.savefig(file, format="png", dpi=DPI, metadata=metadata)
     return file.getvalue()

@@ -18,13 +18,13 @@ from fedsim.system.plot_style import INK
 
 @dataclass(frozen=True)
 class ClusterAssignments:
-    """The cluster assignments of a run.
+    """The cluster that each client belonged to over the rounds of a clustered federated learning run.
 
     Attributes
     ----------
     rounds : (R,) the evaluated rounds.
-    of : (N, R) the cluster of each client in each of these rounds.
-    leaves, joined : the client ids and the SciPy linkage matrix of the last hierarchical clustering. Empty if none.
+    cluster_ids : (N, R) the cluster of each client in each of these rounds.
+    leaves, linkage : the client ids and the SciPy linkage matrix of the last hierarchical clustering. Empty if none.
     """
 
     rounds: npt.NDArray[np.int64]
@@ -34,18 +34,18 @@ class ClusterAssignments:
 
 
 def read_cluster_assignments(store: Store, run: str) -> ClusterAssignments | None:
-    """Read the cluster assignments of a run. Returns None if the run always had a single model."""
-    found = store.vectors(run, "cluster")
-    if not found or all((one == 0).all() for one in found.values()):
+    """Read each client's cluster per round from the results database. Returns None if the run had a single model."""
+    by_round = store.vectors(run, "cluster")
+    if not by_round or all((clusters == 0).all() for clusters in by_round.values()):
         return None
     trees, leaves = store.vectors(run, "cluster_tree"), store.vectors(run, "cluster_leaves")
     last = max(trees, default=0)
-    joined = trees[last].reshape(-1, 4) if last else np.zeros((0, 4))
-    of = np.stack([*found.values()], axis=1).astype(np.int64)
-    return ClusterAssignments(np.array([*found]), of, leaves.get(last, np.zeros(0, np.int64)), joined)
+    linkage = trees[last].reshape(-1, 4) if last else np.zeros((0, 4))
+    cluster_ids = np.stack([*by_round.values()], axis=1).astype(np.int64)
+    return ClusterAssignments(np.array([*by_round]), cluster_ids, leaves.get(last, np.zeros(0, np.int64)), linkage)
 
 
-def draw_clusters(drawn: Sequence[tuple[str, ClusterAssignments]], width: float) -> bytes:
+def draw_clusters(runs: Sequence[tuple[str, ClusterAssignments]], width: float) -> bytes:
     """Return a PNG with each run's dendrogram, if it has one, next to its cluster assignments by round.
 
     Clients are ordered like the dendrogram's leaves, or otherwise by their final cluster.
@@ -53,20 +53,24 @@ def draw_clusters(drawn: Sequence[tuple[str, ClusterAssignments]], width: float)
     from matplotlib.colors import ListedColormap
     from matplotlib.ticker import MaxNLocator
 
-    figure = create_figure(width, 3.4 * len(drawn))
+    figure = create_figure(width, 3.4 * len(runs))
     figure.set_layout_engine("constrained", w_pad=0.13, h_pad=0.12)
-    grid = figure.add_gridspec(len(drawn), 2)
-    for place, (label, found) in enumerate(drawn):
-        title = f": {label}" if len(drawn) > 1 else ""
-        order = np.argsort(found.of[:, -1], kind="stable")
-        if len(found.joined):
-            order = found.leaves[_draw_dendrogram(figure.add_subplot(grid[place, 0]), found, f"Ward's linkage{title}")]
-            # clients that the tree lacks come last
-            order = np.concatenate([order, np.setdiff1d(np.arange(len(found.of)), order)])
-        axes = figure.add_subplot(grid[place, 1] if len(found.joined) else grid[place, :])
-        count = int(found.of.max()) + 1
-        colours = ListedColormap([COLOURS[k % len(COLOURS)] for k in range(count)])
-        axes.imshow(found.of[order], aspect="auto", interpolation="nearest", cmap=colours, vmin=-0.5, vmax=count - 0.5)
+    grid = figure.add_gridspec(len(runs), 2)
+    for index, (label, assignments) in enumerate(runs):
+        title = f": {label}" if len(runs) > 1 else ""
+        order = np.argsort(assignments.of[:, -1], kind="stable")
+        if len(assignments.joined):
+            order = assignments.leaves[
+                _draw_dendrogram(figure.add_subplot(grid[index, 0]), assignments, f"Ward's linkage{title}")
+            ]
+            # Clients that are not in the dendrogram come last.
+            order = np.concatenate([order, np.setdiff1d(np.arange(len(assignments.of)), order)])
+        axes = figure.add_subplot(grid[index, 1] if len(assignments.joined) else grid[index, :])
+        count = int(assignments.of.max()) + 1
+        colors = ListedColormap([COLOURS[k % len(COLOURS)] for k in range(count)])
+        axes.imshow(
+            assignments.of[order], aspect="auto", interpolation="nearest", cmap=colors, vmin=-0.5, vmax=count - 0.5
+        )
         axes.set_title(f"Clusters{title}", loc="left", fontsize=11, fontweight="bold", parse_math=False)
         axes.set(xlabel="round", ylabel="client")
         if len(order) <= 40:
@@ -74,9 +78,9 @@ def draw_clusters(drawn: Sequence[tuple[str, ClusterAssignments]], width: float)
         else:
             axes.set_yticks([])
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-        axes.xaxis.set_major_formatter(partial(_format_round_tick, found.rounds))
+        axes.xaxis.set_major_formatter(partial(_format_round_tick, assignments.rounds))
         for cluster in range(count):
-            axes.plot([], [], "s", color=colours(cluster), label=f"cluster {cluster}")
+            axes.plot([], [], "s", color=colors(cluster), label=f"cluster {cluster}")
         if count <= len(COLOURS):
             axes.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), frameon=False, fontsize=8)
     return render_png(figure)
@@ -86,16 +90,16 @@ def _format_round_tick(rounds: npt.NDArray[np.int64], at: float, _: int | None =
     return str(rounds[int(at)]) if 0 <= at < len(rounds) and at == int(at) else ""
 
 
-def _draw_dendrogram(axes: Any, found: ClusterAssignments, title: str) -> npt.NDArray[np.int64]:
-    """Draw the dendrogram and return its leaves from top to bottom."""
+def _draw_dendrogram(axes: Any, assignments: ClusterAssignments, title: str) -> npt.NDArray[np.int64]:
+    """Draw the dendrogram of a hierarchical clustering of clients, and return its leaves from top to bottom."""
     from scipy.cluster.hierarchy import dendrogram
 
-    few = len(found.leaves) <= 40
+    few = len(assignments.leaves) <= 40
     drawn = dendrogram(
-        found.joined,
+        assignments.joined,
         ax=axes,
         orientation="left",
-        labels=[str(client) for client in found.leaves] if few else None,
+        labels=[str(client) for client in assignments.leaves] if few else None,
         no_labels=not few,
         leaf_font_size=7,
         link_color_func=lambda _: INK,

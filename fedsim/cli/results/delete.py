@@ -34,24 +34,26 @@ def delete(
     from fedsim.engine.run.folder import reopen
     from fedsim.store.tags import delete_run_rows
 
-    with open_for_writing(store_for(runs, store)) as opened:
+    with open_for_writing(store_for(runs, store)) as database:
         # For a copied folder, the database row belongs to the original.
-        rows = chosen(opened.runs(), runs, moved=False)
-        held = [row for row in rows if _is_folder_of(row)]
+        rows = chosen(database.runs(), runs, moved=False)
+        with_folders = [row for row in rows if _is_folder_of(row)]
         for row in rows:
-            where = f", and {row.folder}" if folders and row in held else ""
-            typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{where}")
+            folder_note = f", and {row.folder}" if folders and row in with_folders else ""
+            typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{folder_note}")
         if not yes and not _confirm(f"Permanently delete {len(rows)} run{'s' if len(rows) > 1 else ''}?"):
             raise ScenarioError("nothing was deleted; pass --yes to delete without confirmation")
         with ExitStack() as stack:
-            taken = []
-            for row in held:  # Lock all folders first, so that an active run is rejected before anything is deleted.
-                taken.append(reopen(row.folder))
-                stack.callback(taken[-1].release)
-            delete_run_rows(opened, [row.run for row in rows])
-            for folder in taken if folders else ():
+            locked = []
+            for (
+                row
+            ) in with_folders:  # Lock all folders first, so that an active run is rejected before anything is deleted.
+                locked.append(reopen(row.folder))
+                stack.callback(locked[-1].release)
+            delete_run_rows(database, [row.run for row in rows])
+            for folder in locked if folders else ():
                 folder.clear()
-        for row in held if folders else ():
+        for row in with_folders if folders else ():
             try:
                 Path(row.folder).rmdir()
             except OSError:

@@ -1,4 +1,4 @@
-"""`fedsim export`: write the metrics of runs as one tidy table."""
+"""`fedsim export`: write the metrics of runs as one long-format table, in CSV or Parquet."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def export(
     kind = format or out.suffix.lstrip(".")
     if kind not in ("csv", "parquet"):
         raise ScenarioError(f"--format: must be csv or parquet, got {kind or 'nothing'}")
-    with open_for_reading(store_for(runs, store)) as opened:
-        frame, problems = load_checked(opened, runs, metric or None)
+    with open_for_reading(store_for(runs, store)) as database:
+        frame, problems = load_checked(database, runs, metric or None)
     if problems:
         raise ScenarioError("\n".join(problems))
     content = io.BytesIO()

@@ -48,56 +48,60 @@ def figure(
     from fedsim.core import ScenarioError
     from fedsim.system.files import atomic_write
 
-    kind = next((one for one in KINDS if out.suffix.lower() == f".{one}"), None)
+    kind = next((suffix for suffix in KINDS if out.suffix.lower() == f".{suffix}"), None)
     if kind is None:
         raise ScenarioError(f"--out {out}: the file name must end in .pdf, .svg, .png or .html")
     names = None if y is None else tuple(name.strip() for name in y.split(",") if name.strip())
-    written = _load_scenario_argument(what)
-    asked = _apply_options(
-        None if written is None else written.figure, {"x": x, "y": names, "panels": panels, "width": width}
+    scenario = _load_scenario_argument(what)
+    config = _apply_options(
+        None if scenario is None else scenario.figure, {"x": x, "y": names, "panels": panels, "width": width}
     )
-    own = None if written is None else written.metrics.store
-    with open_for_reading(store_for(what, store or own)) as opened:
-        rows = chosen(opened.runs(), what) if written is None else _find_runs_of_scenario(opened.runs(), written.name)
-        drawn = CurveFigure(opened, tuple(rows), asked)
-        parts, others = drawn.render_panels(kind) if each else {"": drawn.render(kind)}, drawn.not_counted
-    for word, content in parts.items():
-        path = out.with_stem(f"{out.stem}-{word}") if word else out
+    scenario_store = None if scenario is None else scenario.metrics.store
+    with open_for_reading(store_for(what, store or scenario_store)) as database:
+        rows = (
+            chosen(database.runs(), what)
+            if scenario is None
+            else _find_runs_of_scenario(database.runs(), scenario.name)
+        )
+        curves = CurveFigure(database, tuple(rows), config)
+        parts, excluded = curves.render_panels(kind) if each else {"": curves.render(kind)}, curves.not_counted
+    for panel_name, content in parts.items():
+        path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
         atomic_write(path, content)
         typer.echo(f"{path}: {len(rows)} run{'s' * (len(rows) > 1)}")
-    if others:
-        typer.echo(f"not counted: {others}", err=True)
+    if excluded:
+        typer.echo(f"excluded runs: {excluded}", err=True)
 
 
-def _load_scenario_argument(what: list[str]) -> Scenario | None:
+def _load_scenario_argument(arguments: list[str]) -> Scenario | None:
     """Load the scenario file named in the arguments. Return None if the arguments name runs."""
     from fedsim.core import ScenarioError
     from fedsim.scenario import load
 
-    files = [word for word in what if word.endswith((".yaml", ".yml"))]
-    if files and len(what) > 1:
-        raise ScenarioError(f"expected either one scenario file or a list of runs, got {' '.join(what)}")
+    files = [argument for argument in arguments if argument.endswith((".yaml", ".yml"))]
+    if files and len(arguments) > 1:
+        raise ScenarioError(f"expected either one scenario file or a list of runs, got {' '.join(arguments)}")
     return load(files[0]) if files else None
 
 
-def _apply_options(written: Figure | None, given: dict[str, Any]) -> Figure:
+def _apply_options(configured: Figure | None, options: dict[str, Any]) -> Figure:
     """Return the scenario's figure settings, overridden by the command-line options."""
     from dataclasses import replace
 
     from fedsim.core import ScenarioError
     from fedsim.scenario.figure import WIDTHS, Figure
 
-    asked = replace(written or Figure(), **{key: value for key, value in given.items() if value is not None})
-    if asked.width not in (None, *WIDTHS):
-        raise ScenarioError(f"--width: must be {' or '.join(WIDTHS)}, got {asked.width!r}")
-    return asked
+    config = replace(configured or Figure(), **{key: value for key, value in options.items() if value is not None})
+    if config.width not in (None, *WIDTHS):
+        raise ScenarioError(f"--width: must be {' or '.join(WIDTHS)}, got {config.width!r}")
+    return config
 
 
 def _find_runs_of_scenario(rows: list[RunRow], name: str) -> list[RunRow]:
     """Return the runs of the named scenario, including those of its comparisons and sweeps."""
     from fedsim.core import ScenarioError
 
-    found = [row for row in rows if row.name == name or row.name.startswith(f"{name}: ")]
-    if not found:
-        raise ScenarioError(f"{name}: the store has no run of this scenario; use fedsim run, compare or sweep first")
-    return found
+    matches = [row for row in rows if row.name == name or row.name.startswith(f"{name}: ")]
+    if not matches:
+        raise ScenarioError(f"{name}: the database has no run of this scenario; run it first with `fedsim run`")
+    return matches

@@ -31,17 +31,17 @@ def report(
     kind = out.suffix.lower().lstrip(".")
     if kind not in ("html", "png", "pdf", "svg"):
         raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
-    with open_for_reading(store_for(runs, store)) as opened:
-        rows = chosen(opened.runs(), runs)
+    with open_for_reading(store_for(runs, store)) as database:
+        rows = chosen(database.runs(), runs)
         from fedsim.analysis.report import build_report
         from fedsim.system.files import atomic_write
 
-        made = build_report(opened, rows, title)
+        run_report = build_report(database, rows, title)
         if kind in ("pdf", "svg"):
-            atomic_write(out, made.to_vector_figure("pdf" if kind == "pdf" else "svg"))
+            atomic_write(out, run_report.to_vector_figure("pdf" if kind == "pdf" else "svg"))
         else:
-            atomic_write(out, made.to_png() if kind == "png" else made.to_html().encode())
-    groups = len(made.run_groups)
+            atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
+    groups = len(run_report.run_groups)
     typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
-    if made.not_counted:
-        typer.echo(f"not counted: {made.not_counted}", err=True)
+    if run_report.not_counted:
+        typer.echo(f"excluded runs: {run_report.not_counted}", err=True)

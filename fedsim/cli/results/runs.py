@@ -1,4 +1,4 @@
-"""`fedsim runs`: list the runs in a store, newest first."""
+"""`fedsim runs`: list the runs in the results database, newest first."""
 
 from __future__ import annotations
 
@@ -45,39 +45,39 @@ def runs(
     from fedsim.store.search import RunFilter, find_runs
     from fedsim.system.terminal import escape_control_characters
 
-    with open_for_reading(store) as opened:
-        every = find_runs(opened, RunFilter(text=search, tag=tag))
-        rows = {row.run: row for row in opened.runs([one.run for one in every[:limit]])}
-        some = read_change_fingerprint(opened)[0] > 0
-    shown = [one for one in every[:limit] if one.run in rows]
-    apart = find_distinguishing_settings(list(rows.values()))
-    more = {
-        "group": [one.group for one in shown],
-        "differs": [apart[one.run] for one in shown],
-        "tags": [one.tagged for one in shown],
+    with open_for_reading(store) as database:
+        matches = find_runs(database, RunFilter(text=search, tag=tag))
+        rows = {row.run: row for row in database.runs([match.run for match in matches[:limit]])}
+        has_runs = read_change_fingerprint(database)[0] > 0
+    shown = [match for match in matches[:limit] if match.run in rows]
+    differences = find_distinguishing_settings(list(rows.values()))
+    extra_columns = {
+        "group": [match.group for match in shown],
+        "differs": [differences[match.run] for match in shown],
+        "tags": [match.tagged for match in shown],
     }
-    more = {title: cells for title, cells in more.items() if any(cells)}
+    extra_columns = {title: cells for title, cells in extra_columns.items() if any(cells)}
     table = Table(box=None, pad_edge=False)
     for column in ("run", "name", "strategy"):
         table.add_column(column, overflow="fold")
     for column in ("seed", "status", "rounds", "started"):
         table.add_column(column, no_wrap=True, justify="right" if column == "seed" else "left")
-    for column in more:
+    for column in extra_columns:
         table.add_column(column, overflow="fold")
     for metric in FINAL:
         table.add_column(get_display_name(metric), justify="right")
-    for place, one in enumerate(shown):
-        first, last = _build_cells(rows[one.run])
-        cells = (*first, *(column[place] for column in more.values()), *last)
+    for index, match in enumerate(shown):
+        first, last = _build_cells(rows[match.run])
+        cells = (*first, *(column[index] for column in extra_columns.values()), *last)
         # Text() stops Rich from reading names as markup.
         table.add_row(*(Text(escape_control_characters(cell)) for cell in cells))
     console = create_console()
     console.print(table)
-    if len(every) > limit:
-        console.print(f"{len(every) - limit} more; increase --limit to show them")
-    if some and not every:
+    if len(matches) > limit:
+        console.print(f"{len(matches) - limit} more; increase --limit to show them")
+    if has_runs and not matches:
         console.print("no run matches; `fedsim runs` without options lists all unarchived runs")
-    if not some:
+    if not has_runs:
         console.print("no runs yet; `fedsim new mine` creates a scenario, and `fedsim demo` runs an example")
 
 
@@ -85,12 +85,9 @@ def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return a run's table cells in two groups: those left of the optional columns, and those right of them."""
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
-    done = f"{row.round}/{row.rounds}"
-    values = [final.get(name) for name in FINAL]
-    ended = (f"{v:{form}}" if isinstance(v, float) else "" for v, form in zip(values, FINAL.values(), strict=True))
-    return (row.run, row.name, row.strategy, str(row.seed), row.status, done, _format_timestamp(row.started)), tuple(
-        ended
-    )
+    progress, started = f"{row.round}/{row.rounds}", _format_timestamp(row.started)
+    metrics = (f"{final[name]:{form}}" if isinstance(final.get(name), float) else "" for name, form in FINAL.items())
+    return (row.run, row.name, row.strategy, str(row.seed), row.status, progress, started), tuple(metrics)
 
 
 def _format_timestamp(seconds: float) -> str:

@@ -1,4 +1,4 @@
-"""`fedsim serve`: serve the dashboard and the REST API for a store."""
+"""`fedsim serve`: serve the dashboard and the REST API for a results database."""
 
 from __future__ import annotations
 
@@ -35,26 +35,26 @@ def serve(
     from fedsim.service.guard import LOOPBACK, is_loopback_host
 
     token = os.environ.get(token_env, "").strip() or None
-    near = is_loopback_host(host)
-    if not near and token is None:
+    is_local = is_loopback_host(host)
+    if not is_local and token is None:
         raise ScenarioError(
             f"--host {host}: other machines can reach this address, so an access token is required; "
             f"set one in the environment, e.g. {token_env}=$(openssl rand -hex 16)"
         )
-    opened, writes = _open(store)
+    database, writes = _open(store)
     from fedsim.service.app import create_app
     from fedsim.service.guard import AccessRules
 
     # On a public address, the token protects the server, so any Host header is accepted.
-    access = AccessRules(token, (*LOOPBACK, host) if near else ())
-    with opened:
+    access = AccessRules(token, (*LOOPBACK, host) if is_local else ())
+    with database:
         _serve_until_signal(
-            create_app(opened, access, writes=writes), host, port, f"{opened}" + ("" if writes else ", read only")
+            create_app(database, access, writes=writes), host, port, f"{database}" + ("" if writes else ", read only")
         )
 
 
 def _open(store: str) -> tuple[Store, bool]:
-    """Open the store. Return it, and whether it is writable."""
+    """Open the results database, read-only if it cannot be written. Return it, and whether it is writable."""
     from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
     from fedsim.analysis.frames import open_for_reading, resolve_store
@@ -62,28 +62,28 @@ def _open(store: str) -> tuple[Store, bool]:
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
 
-    place = resolve_store(store)
+    address = resolve_store(store)
     try:
-        return Store(place, busy_s=10.0), True
+        return Store(address, busy_s=10.0), True
     except (OperationalError, OSError):
-        return open_for_reading(place), False
+        return open_for_reading(address), False
     except (SQLAlchemyError, StoreError) as error:
         reason = " ".join(str(getattr(error, "orig", None) or error).split())
-        raise ScenarioError(f"{place}: cannot be used as a store: {reason}") from error
+        raise ScenarioError(f"{address}: cannot be used as a database: {reason}") from error
 
 
-def _serve_until_signal(app: FastAPI, host: str, port: int, what: str) -> None:
+def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:
     """Open the port, print the address, and serve until a signal arrives."""
     from fedsim.core import ScenarioError
     from fedsim.service.listening import Server, open_listening_socket
 
     try:
-        opened = open_listening_socket(host, port)
+        listener = open_listening_socket(host, port)
     except OSError as error:
         reason = error.strerror or str(error)
-        raise ScenarioError(f"--host {host} --port {port}: cannot listen there: {reason}") from error
-    with opened:
+        raise ScenarioError(f"--host {host} --port {port}: cannot listen on this address: {reason}") from error
+    with listener:
         shown = f"[{host}]" if ":" in host else host
-        typer.echo(f"serving {what} at http://{shown}:{opened.getsockname()[1]}/ (press Ctrl-C to stop)")
+        typer.echo(f"serving {description} at http://{shown}:{listener.getsockname()[1]}/ (press Ctrl-C to stop)")
         sys.stdout.flush()  # A program that reads this output through a pipe is waiting for the address.
-        Server(app).run(sockets=[opened])
+        Server(app).run(sockets=[listener])

@@ -29,13 +29,13 @@ def tag(
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")
     tags.check_tag(word)
-    with open_for_writing(store_for([run], store)) as opened:
-        ids = [row.run for row in chosen(opened.runs(), [run])]
+    with open_for_writing(store_for([run], store)) as database:
+        ids = [row.run for row in chosen(database.runs(), [run])]
         if remove:
-            count = tags.remove(opened, ids, word)
+            count = tags.remove(database, ids, word)
             if not count:
                 raise ScenarioError(f"{run}: has no tag {word}; `fedsim runs` lists the tags of each run")
             typer.echo(f"{word}: removed from {count} run{'s' if count > 1 else ''}")
             return
-        tags.add(opened, ids, word, note)
+        tags.add(database, ids, word, note)
     typer.echo(f"{word}: {', '.join(ids)}")

@@ -40,11 +40,11 @@ def demo(
     from fedsim.metrics.registry import get_display_name
     from fedsim.metrics.sinks.console import ConsoleSink
 
-    done = execute(loaded, out=out, overwrite=overwrite, sinks=[] if quiet else [ConsoleSink(Console())])
-    if done.status == "diverged":
-        raise NonFiniteError(done.summary["reason"])
-    accuracy = done.summary["final"]["test_accuracy"]
+    result = execute(loaded, out=out, overwrite=overwrite, sinks=[] if quiet else [ConsoleSink(Console())])
+    if result.status == "diverged":
+        raise NonFiniteError(result.summary["reason"])
+    accuracy = result.summary["final"]["test_accuracy"]
     typer.echo(
-        f"demo: {get_display_name('test_accuracy')} {accuracy:.4f} after {done.summary['rounds']} rounds;"
+        f"demo: {get_display_name('test_accuracy')} {accuracy:.4f} after {result.summary['rounds']} rounds;"
         " `fedsim new mine` creates your own scenario"
     )

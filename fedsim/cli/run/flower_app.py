@@ -48,9 +48,9 @@ def flower_app(
         else:
             from fedsim.engine.run.app import record_app
 
-            world = participation or "{kind: full}"
+            availability = participation or "{kind: full}"
             folder, seconds = record_app(
-                app, nodes, world, hosts=hosts, address=address, seed=seed, out=out, overwrite=overwrite
+                app, nodes, availability, hosts=hosts, address=address, seed=seed, out=out, overwrite=overwrite
             )
     typer.echo(f"{path}: done in {seconds:.1f} s on {nodes} nodes, {f'{hosts} hosts' if hosts else 'one process'}")
     if folder is not None:

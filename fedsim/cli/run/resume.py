@@ -32,9 +32,9 @@ def resume(
     from fedsim.metrics.summary import read_summary
 
     path = run_folder_of(folder, out)
-    before = read_summary(path)
-    done = continue_run(path, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
-    if not quiet and done.summary == before:
-        typer.echo(f"{path}: {done.status} after {done.summary['rounds']} rounds; nothing is left to do")
-    if done.status == "diverged":
-        raise NonFiniteError(done.summary["reason"])
+    earlier_summary = read_summary(path)
+    result = continue_run(path, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
+    if not quiet and result.summary == earlier_summary:
+        typer.echo(f"{path}: {result.status} after {result.summary['rounds']} rounds; nothing is left to do")
+    if result.status == "diverged":
+        raise NonFiniteError(result.summary["reason"])

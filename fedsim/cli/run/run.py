@@ -40,6 +40,6 @@ def run(
         from fedsim.metrics.sinks.console import ConsoleSink
 
         sinks = [] if quiet else [ConsoleSink(Console())]
-        done = execute(loaded, out=out, overwrite=overwrite, sinks=sinks, fork_server=fork_server)
-    if done.status == "diverged":
-        raise NonFiniteError(done.summary["reason"])
+        result = execute(loaded, out=out, overwrite=overwrite, sinks=sinks, fork_server=fork_server)
+    if result.status == "diverged":
+        raise NonFiniteError(result.summary["reason"])

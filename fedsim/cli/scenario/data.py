@@ -60,22 +60,22 @@ def data(
     loaded = load(scenario, set or [])
     if out is not None and out.suffix.lower() != ".png":
         raise ScenarioError(f"--out: the picture is a PNG; give a name that ends in .png, got {out}")
-    split: ClientData = loaded.load_data()
-    if isinstance(split, QuadraticData):
+    dataset: ClientData = loaded.load_data()
+    if isinstance(dataset, QuadraticData):
         if out is not None:
             raise ScenarioError("--out: the quadratic dataset has no labels to draw; omit --out")
-        _print_quadratic(loaded, split)
+        _print_quadratic(loaded, dataset)
         return
-    summary = summarize_labels(split)
+    summary = summarize_labels(dataset)
     if out is not None and not summary.labels.shape[1]:
         raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot; omit --out")
-    _print_split(loaded, split, summary)
+    _print_partition(loaded, dataset, summary)
     if out is not None:
         from fedsim.data.picture import draw
         from fedsim.system.files import atomic_write
         from fedsim.system.terminal import escape_control_characters
 
-        atomic_write(out, draw(summary, escape_control_characters(loaded.name), _describe(loaded, split)))
+        atomic_write(out, draw(summary, escape_control_characters(loaded.name), _describe_dataset(loaded, dataset)))
         typer.echo(f"picture: {out}")
 
 
@@ -96,21 +96,23 @@ def _list_datasets() -> None:
         typer.echo(f"{source.name:<16}" + f"\n{'':<16}".join([*lines, state]))
 
 
-def _get_dataset(name: str | None, given: Path | None, source: str | None) -> None:
+def _get_dataset(name: str | None, local_files: Path | None, source: str | None) -> None:
     from fedsim.core.errors import ScenarioError
     from fedsim.data.sources import catalogue
     from fedsim.scenario.messages import did_you_mean
 
-    known = catalogue()
+    datasets = catalogue()
     if name is None:
-        raise ScenarioError(f"get: the dataset name is missing; choose from {', '.join(known)}")
-    if name not in known:
-        raise ScenarioError(f"get: unknown dataset {name!r}{did_you_mean(name, known)}; choose from {', '.join(known)}")
-    fetched = known[name].get(given, source)
-    typer.echo(f"{name}: {'' if fetched else 'already '}in {known[name].folder}, checksums verified")
+        raise ScenarioError(f"get: the dataset name is missing; choose from {', '.join(datasets)}")
+    if name not in datasets:
+        raise ScenarioError(
+            f"get: unknown dataset {name!r}{did_you_mean(name, datasets)}; choose from {', '.join(datasets)}"
+        )
+    fetched = datasets[name].get(local_files, source)
+    typer.echo(f"{name}: {'' if fetched else 'already '}in {datasets[name].folder}, checksums verified")
 
 
-def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) -> None:
+def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSummary) -> None:
     import numpy as np
 
     from fedsim.core import Targets
@@ -119,7 +121,7 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
     from fedsim.data.reading.table_texts import TextTable
     from fedsim.data.table import Table
 
-    labels = split.num_classes
+    labels = dataset.num_classes
     rows: list[tuple[str, Any, str, str]] = [
         ("examples", summary.num_examples, ".0f", f"{int(summary.num_examples.sum()):,} in all")
     ]
@@ -128,68 +130,73 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
         if not summary.labels.shape[1]
         else [
             ("labels", summary.labels_held, ".0f", f"of {labels}"),
-            ("label entropy (bits)", summary.entropy, ".2f", f"{np.log2(max(labels, 1)):.2f} when all are equal"),
-            ("distance from all", summary.distance, ".2f", "total variation: 0 alike, 1 disjoint"),
+            (
+                "label entropy (bits)",
+                summary.entropy,
+                ".2f",
+                f"{np.log2(max(labels, 1)):.2f} if all labels are equally common",
+            ),
+            ("label skew", summary.distance, ".2f", "total variation distance to the overall labels, from 0 to 1"),
         ]
     )
-    typer.echo(f"{scenario.name}: {_describe(scenario, split)}\n")
+    typer.echo(f"{scenario.name}: {_describe_dataset(scenario, dataset)}\n")
     typer.echo(f"{'per client':<22}{'min':>9}{'median':>9}{'mean':>9}{'max':>9}")
     for name, values, form, note in rows:
         mean_form = ".1f" if form == ".0f" else form
         numbers = [f"{np.min(values):{form}}", f"{np.median(values):{form}}"]
         numbers += [f"{np.mean(values):{mean_form}}", f"{np.max(values):{form}}"]
         typer.echo(f"{name:<22}{''.join(f'{number:>9}' for number in numbers)}   {note}")
-    if len(summary.looked_at) < split.num_clients:
+    if len(summary.looked_at) < dataset.num_clients:
         typer.echo(f"(labels of {len(summary.looked_at):,} evenly spaced clients; the data are generated on demand)")
-    shape = " x ".join(map(str, split.input_shape))
-    typer.echo(f"\ntest split  {len(split.test) if split.test else 0:,} examples")
-    targets = Targets.of(split)
+    shape = " x ".join(map(str, dataset.input_shape))
+    typer.echo(f"\ntest split  {len(dataset.test) if dataset.test else 0:,} examples")
+    targets = Targets.of(dataset)
     kind = f"{targets.classes} classes" if targets.classes else "numbers"
-    is_text, inputs = isinstance(split, TextTable), find_fields(split)
+    is_text, inputs = isinstance(dataset, TextTable), find_fields(dataset)
     if is_text:
         typer.echo("features    text, for the model's tokenizer")
     elif inputs is not None:
-        typer.echo(f"features    {', '.join(f'{one.name} {one.shape} {one.dtype}' for one in inputs.fields)}")
+        typer.echo(f"features    {', '.join(f'{field.name} {field.shape} {field.dtype}' for field in inputs.fields)}")
     else:
         typer.echo(f"features    {shape} {'int64' if targets.integers else 'float32'}")
     if isinstance(scenario.data, Table):
         names, others = scenario.data.used_columns(scenario.folder)
         typer.echo(f"columns     {format_names(names)}")
         if others:
-            typer.echo(f"left out    {format_names([f'{name} ({why})' for name, why in others.items()])}")
+            typer.echo(f"left out    {format_names([f'{name} ({reason})' for name, reason in others.items()])}")
     if is_text and scenario.data.label is None:
         typer.echo("targets     the next token")
     elif targets.shape or targets.numbers:
         typer.echo(f"targets     {' x '.join(map(str, targets.shape)) or 'one'} of {kind}")
-    typer.echo(f"in memory   {_format_size(split.nbytes)}")
+    typer.echo(f"in memory   {_format_size(dataset.nbytes)}")
 
 
-def _print_quadratic(scenario: Scenario, split: QuadraticData) -> None:
-    low, high = split.curvature.min(), split.curvature.max()
+def _print_quadratic(scenario: Scenario, dataset: QuadraticData) -> None:
+    low, high = dataset.curvature.min(), dataset.curvature.max()
     curvature = f"{low:g}" if low == high else f"{low:g} to {high:g}"
-    optimum = (split.curvature[:, None] * split.centers).sum(axis=0) / split.curvature.sum()
+    optimum = (dataset.curvature[:, None] * dataset.centers).sum(axis=0) / dataset.curvature.sum()
     point = ", ".join(f"{number:.6g}" for number in optimum[:8]) + (", ..." if len(optimum) > 8 else "")
     typer.echo(
-        f"{scenario.name}: quadratic, {split.num_clients:,} clients with one center each, seed {scenario.seed}\n"
+        f"{scenario.name}: quadratic, {dataset.num_clients:,} clients with one center each, seed {scenario.seed}\n"
     )
     typer.echo(f"dimension   {len(optimum)}")
     typer.echo(f"curvature   {curvature}")
-    typer.echo(f"noise       {split.noise:g}")
+    typer.echo(f"noise       {dataset.noise:g}")
     typer.echo(f"optimum     [{point}] with uniform weights")
 
 
-def _describe(scenario: Scenario, split: ClientData) -> str:
+def _describe_dataset(scenario: Scenario, dataset: ClientData) -> str:
     """Describe the dataset, the clients, the partition and the seed in one line."""
     config = scenario.data
-    words = [config.dataset, f"{split.num_clients:,} client{'s' if split.num_clients != 1 else ''}"]
+    parts = [config.dataset, f"{dataset.num_clients:,} client{'s' if dataset.num_clients != 1 else ''}"]
     partition = getattr(config, "partition", None)
     if isinstance(column := getattr(config, "client", None), str) and partition is not None:
-        words.append(f"divided by {column}")  # The column replaces the default partition.
+        parts.append(f"divided by {column}")  # The column replaces the default partition.
     elif partition is not None:
-        words.append(f"{partition.kind} {_format_partition_options(partition)}".strip())
+        parts.append(f"{partition.kind} {_format_partition_options(partition)}".strip())
     elif config.dataset == "synthetic":
-        words.append("iid" if config.iid else f"alpha {config.alpha:g}, beta {config.beta:g}")
-    return ", ".join([*words, f"seed {scenario.seed}"])
+        parts.append("iid" if config.iid else f"alpha {config.alpha:g}, beta {config.beta:g}")
+    return ", ".join([*parts, f"seed {scenario.seed}"])
 
 
 def _format_partition_options(partition: Any) -> str:

@@ -62,23 +62,27 @@ def listing(
     """
     from fedsim.scenario.messages import did_you_mean
 
-    known = _collect_catalogs()
-    if what is not None and what not in known:
-        raise ScenarioError(f"unknown category {what!r}; choose from {', '.join(known)}{did_you_mean(what, known)}")
+    catalogs = _collect_catalogs()
+    if what is not None and what not in catalogs:
+        raise ScenarioError(
+            f"unknown category {what!r}; choose from {', '.join(catalogs)}{did_you_mean(what, catalogs)}"
+        )
     from fedsim.scenario import load
     from fedsim.scenario.plugins import list_plugin_classes
 
-    own = [] if with_ is None else list_plugin_classes(load(with_))
+    plugins = [] if with_ is None else list_plugin_classes(load(with_))
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    for number, word in enumerate([what] if what else known):
-        place, catalogue = known[word]
-        typer.echo(("\n" if number else "") + f"{word}  ({place})")
-        group = f"fedsim.{word.replace('-', '_')}"
-        found = {str(vars(cls)["plugin_ref"].text): cls for cls in own if vars(cls)["extension_point"].group == group}
-        places = {text: f" ({vars(cls)['plugin_ref'].location})" for text, cls in found.items()}
+    for number, category in enumerate([what] if what else catalogs):
+        usage, list_members = catalogs[category]
+        typer.echo(("\n" if number else "") + f"{category}  ({usage})")
+        group = f"fedsim.{category.replace('-', '_')}"
+        in_category = {
+            str(vars(cls)["plugin_ref"].text): cls for cls in plugins if vars(cls)["extension_point"].group == group
+        }
+        locations = {text: f" ({vars(cls)['plugin_ref'].location})" for text, cls in in_category.items()}
         registered = {name: _describe_entry_point(point) for name, point in entry_points(group).items()}
-        lines = _format_table({**catalogue(), **found}, width, places)
-        lines += [f"  {name}  {whose}" for name, whose in registered.items()]
+        lines = _format_table({**list_members(), **in_category}, width, locations)
+        lines += [f"  {name}  {origin}" for name, origin in registered.items()]
         for line in lines:
             typer.echo(line)
 
@@ -88,14 +92,14 @@ def _describe_entry_point(point: EntryPoint) -> str:
     return f"{point.value}" + (f" (package {point.dist.name} {point.dist.version})" if point.dist is not None else "")
 
 
-def _format_table(members: Mapping[str, type], width: int | None, places: Mapping[str, str]) -> list[str]:
+def _format_table(members: Mapping[str, type], width: int | None, locations: Mapping[str, str]) -> list[str]:
     """Return one aligned line per component, with its name and description, wrapped to `width` if given."""
     from fedsim.scenario.types import get_summary_line
 
     column = max(map(len, members), default=0) + 4
     lines = []
     for name, cls in members.items():
-        text = get_summary_line(cls) + places.get(name, "")
+        text = get_summary_line(cls) + locations.get(name, "")
         parts = wrap(text, max(width - column, 20), break_on_hyphens=False) if width else [text]
         lines.append(f"  {name:<{column - 2}}{parts[0] if parts else ''}".rstrip())
         lines.extend(" " * column + part for part in parts[1:])

@@ -102,8 +102,8 @@ def new(
 def _choose_schema_path(path: Path) -> Path:
     """Return the schema path for a scenario: an existing fedsim `schema.json` next to it, or else `SCHEMA_FILE`."""
     shared = path.with_name("schema.json")
-    ours = shared.is_file() and '"title": "fedsim scenario"' in shared.read_text(errors="replace")
-    return shared if ours else path.with_name(SCHEMA_FILE)
+    is_fedsim_schema = shared.is_file() and '"title": "fedsim scenario"' in shared.read_text(errors="replace")
+    return shared if is_fedsim_schema else path.with_name(SCHEMA_FILE)
 
 
 def _quote_for_yaml(name: str) -> str:

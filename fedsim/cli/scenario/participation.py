@@ -55,8 +55,8 @@ def participation(
     if scenario == "fit":
         _fit_trace(trace, kind, round_s, rounds, out, set)
         return
-    wrong = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
-    for name, value in wrong.items():
+    only_for_fit = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
+    for name, value in only_for_fit.items():
         if value is not None:
             raise ScenarioError(f"{name}: applies only to `fedsim participation fit TRACE --kind markov`")
     if out is not None and out.exists() and not out.is_dir():
@@ -67,23 +67,25 @@ def participation(
         _show_arrivals(loaded, rounds or loaded.rounds, folder)
         return
     data = loaded.load_data()
-    world = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
-    process, _ = build_environment(loaded.participation, loaded.devices, world)
-    found = summarize_process(process, rounds or loaded.rounds)
-    sample = _sample(data.num_clients)
+    environment = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
+    process, _ = build_environment(loaded.participation, loaded.devices, environment)
+    summary = summarize_process(process, rounds or loaded.rounds)
+    sample = _sample_client_ids(data.num_clients)
     labels = data.label_counts(sample)
-    rates = (found.rates if found.probabilities is None else found.probabilities)[sample]
-    known = summarize_as_numbers(found, labels, rates)
-    if hasattr(process, "frequencies_of") and found.probabilities is not None:
-        known["frequencies"] = found.probabilities.tolist()
+    rates = (summary.rates if summary.probabilities is None else summary.probabilities)[sample]
+    numbers = summarize_as_numbers(summary, labels, rates)
+    if hasattr(process, "frequencies_of") and summary.probabilities is not None:
+        numbers["frequencies"] = summary.probabilities.tolist()
     kind = _describe_process(loaded.participation)
-    _print_summary(known, found, f"{loaded.name}: {kind}, {found.num_clients:,} clients, {found.rounds:,} rounds")
+    _print_summary(
+        numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
+    )
     title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
-    _write_numbers(folder, known, write_pictures(folder, title, found, labels, rates))
+    _write_numbers(folder, numbers, write_pictures(folder, title, summary, labels, rates))
 
 
 def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
-    """Print and plot a buffered server's schedule for `steps` server steps, or until `stop.max_virtual_s`."""
+    """Print and plot when client updates reach an asynchronous server, for `steps` steps or until the time limit."""
     from itertools import islice
 
     from rich.table import Table
@@ -97,49 +99,55 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
     experiment = build(scenario)  # The durations depend on the model's size.
     population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
 
-    def follow() -> Iterator[ServerStep]:
+    def iterate_steps() -> Iterator[ServerStep]:
         for step in islice(experiment.arrivals.steps(), steps):
             yield step
             if limit_s is not None and step.time_s >= limit_s:
                 return
 
-    found = statistics.count_arrivals(follow(), population.num_clients)
+    counts = statistics.count_arrivals(iterate_steps(), population.num_clients)
     rates = scenario.client.rate if experiment.rescales else None
-    effective = predict_effective_weights(scenario.strategy, population, (step.cohort for step in follow()), rates)
-    known = statistics.describe_arrivals(found, population.weights, effective)
+    effective = predict_effective_weights(
+        scenario.strategy, population, (step.cohort for step in iterate_steps()), rates
+    )
+    numbers = statistics.describe_arrivals(counts, population.weights, effective)
     title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
 
     console = create_console()
-    console.print(f"{title}, {population.num_clients:,} clients, {found.steps:,} steps", style="bold", markup=False)
+    console.print(f"{title}, {population.num_clients:,} clients, {counts.steps:,} steps", style="bold", markup=False)
     totals = Table(box=None, pad_edge=False, show_header=False)
     clients = Table("fastest first", box=None, pad_edge=False)
     for name in ("seconds per update", "updates", "target weight", "effective weight"):
         clients.add_column(name, justify="right")
-    for total in statistics.list_totals(known):
+    for total in statistics.list_totals(numbers):
         totals.add_row(*total)
-    for row in statistics.list_clients_by_speed(found, population.weights, effective):
+    for row in statistics.list_clients_by_speed(counts, population.weights, effective):
         clients.add_row(*row)
     console.print(totals, "", clients, markup=False)
-    _print_bars(console, "staleness", statistics.bin_staleness(found.staleness))
-    _write_numbers(folder, known, write_arrival_pictures(folder, title, found, population.weights, effective))
+    _print_bars(console, "staleness", statistics.bin_staleness(counts.staleness))
+    _write_numbers(folder, numbers, write_arrival_pictures(folder, title, counts, population.weights, effective))
 
 
-def _write_numbers(folder: Path, known: dict[str, Any], paths: list[Path]) -> None:
+def _write_numbers(folder: Path, numbers: dict[str, Any], paths: list[Path]) -> None:
     """Write participation.json, and print the location of that file and of the plots."""
     import json
 
     from fedsim.system.files import atomic_write
 
-    atomic_write(folder / "participation.json", json.dumps(known, indent=2).encode())
+    atomic_write(folder / "participation.json", json.dumps(numbers, indent=2).encode())
     typer.echo(f"\npictures in {folder}: {', '.join(path.name for path in paths)}; numbers in participation.json")
 
 
 def _describe_process(config: Any) -> str:
-    """Return the kind of a participation process, with its modulation and client selection."""
-    changed = getattr(config.modulate, "kind", None)
-    taken = getattr(config.select, "size", None)
-    words = [config.kind, f"modulated by {changed}" if changed else "", f"{taken:,} selected" if taken else ""]
-    return ", ".join(filter(None, words))
+    """Describe a `participation:` section in a few words: its kind, its modulation and its client selection."""
+    modulation = getattr(config.modulate, "kind", None)
+    num_selected = getattr(config.select, "size", None)
+    parts = [
+        config.kind,
+        f"modulated by {modulation}" if modulation else "",
+        f"{num_selected:,} selected" if num_selected else "",
+    ]
+    return ", ".join(filter(None, parts))
 
 
 def _fit_trace(
@@ -150,7 +158,7 @@ def _fit_trace(
     out: Path | None,
     set: list[str] | None,
 ) -> None:
-    """Fit a process to a trace, print its scenario section and standard errors, and plot it next to the trace."""
+    """Fit a participation process to an availability trace. Print its scenario section and errors, and plot both."""
     from fedsim.core import ScenarioError
     from fedsim.participation.fit import KINDS, draw, fit_process, read_trace_availability
     from fedsim.system.terminal import escape_control_characters
@@ -165,27 +173,26 @@ def _fit_trace(
         raise ScenarioError(f"--round-s: must be positive, got {round_s:g}")
     if out is not None and (out.suffix.lower() != ".png" or out.is_dir()):
         raise ScenarioError(f"--out: the file name must end in .png, got {out}")
-    there, how = read_trace_availability(Path(trace), round_s)
-    there = there[:rounds]
-    found = fit_process(kind, there)
-    typer.echo(
-        f"# {escape_control_characters(trace)}: {how}, {there.shape[1]:,} clients, {100 * there.mean():.3g} % present"
-    )
-    for name, error in found.errors.items():
+    available, description = read_trace_availability(Path(trace), round_s)
+    available = available[:rounds]
+    fitted = fit_process(kind, available)
+    clients = f"{available.shape[1]:,} clients, {100 * available.mean():.3g} % present"
+    typer.echo(f"# {escape_control_characters(trace)}: {description}, {clients}")
+    for name, error in fitted.errors.items():
         typer.echo(f"# {name}: {'' if name.startswith('share') else '+- '}{error:.3g}")
-    typer.echo(f"participation: {found.yaml}")
+    typer.echo(f"participation: {fitted.yaml}")
     if out is not None:
-        draw(out, escape_control_characters(f"{Path(trace).name} and {found.yaml}"), there, found)
+        draw(out, escape_control_characters(f"{Path(trace).name} and {fitted.yaml}"), available, fitted)
         typer.echo(f"# picture: {out}")
 
 
-def _sample(num_clients: int) -> Ids:
+def _sample_client_ids(num_clients: int) -> Ids:
     import numpy as np
 
     return np.unique(np.linspace(0, num_clients - 1, min(num_clients, MAX_LABEL_CLIENTS)).astype(np.int64))
 
 
-def _print_summary(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
+def _print_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str) -> None:
     from rich.table import Table
     from rich.text import Text
 
@@ -198,11 +205,11 @@ def _print_summary(known: dict[str, Any], found: ScheduleSummary, title: str) ->
     )
     table.add_column("quantity", no_wrap=True)
     table.add_column("expected", justify="right", no_wrap=True)
-    table.add_column("realised", justify="right", no_wrap=True)
-    for row in build_table_rows(known):
+    table.add_column("observed", justify="right", no_wrap=True)
+    for row in build_table_rows(numbers):
         table.add_row(*row)
     console.print(table, markup=False)
-    _print_bars(console, "gaps between participations", gap_bins(found))
+    _print_bars(console, "gaps between participations", gap_bins(summary))
 
 
 def _print_bars(console: Console, title: str, bins: list[tuple[str, float]]) -> None:

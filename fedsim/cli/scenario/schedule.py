@@ -38,11 +38,11 @@ def schedule(
         from fedsim.participation.buffered.file import write_arrivals
 
         arrivals = build(replace(loaded, rounds=count)).arrivals
-        found = write_arrivals(out, arrivals, count)
-        typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {found}")
+        digest = write_arrivals(out, arrivals, count)
+        typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return
     data = loaded.load_data()
-    world = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
-    process, _ = build_environment(loaded.participation, loaded.devices, world)
-    found = write_schedule(out, process, count)
-    typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {found}")
+    environment = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
+    process, _ = build_environment(loaded.participation, loaded.devices, environment)
+    digest = write_schedule(out, process, count)
+    typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")

@@ -33,24 +33,24 @@ def check(
     """
     from fedsim.study.checking import check as run_checks
 
-    found = run_checks(plugin_ref)
+    report = run_checks(plugin_ref)
     if as_json:
-        typer.echo(found.as_json())
+        typer.echo(report.as_json())
     else:
-        _print_results(found)
-    if found.failed:
+        _print_results(report)
+    if report.failed:
         raise typer.Exit(1)
 
 
-def _print_results(found: CheckReport) -> None:
+def _print_results(report: CheckReport) -> None:
     """Print each check's outcome, the tested property and the observation, wrapped to the terminal's width."""
-    column = max(len(row.outcome) for row in found.rows) + 2
+    column = max(len(row.outcome) for row in report.rows) + 2
     indent, width = " " * column, max(shutil.get_terminal_size().columns, 2 * column)
     wrap = partial(fill, width=width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
-    typer.echo(f"{found.what}: {found.kind}\n")
-    for row in found.rows:
+    typer.echo(f"{report.what}: {report.kind}\n")
+    for row in report.rows:
         typer.echo(wrap(f"{row.law}: {row.says}", initial_indent=row.outcome.ljust(column)))
         if row.seen:
             typer.echo(wrap(f"observed: {row.seen}", initial_indent=indent))
-    passed, failed = sum(row.outcome == "holds" for row in found.rows), len(found.failed)
-    typer.echo(f"\n{passed} hold, {failed} fail, {len(found.rows) - passed - failed} do not apply")
+    passed, failed = sum(row.outcome == "holds" for row in report.rows), len(report.failed)
+    typer.echo(f"\n{passed} hold, {failed} fail, {len(report.rows) - passed - failed} do not apply")

@@ -97,20 +97,28 @@ def compare(
         from fedsim.study.personal_variants import add_personal_variants
         from fedsim.study.strategies import read_with_strategies, with_variants
 
-        changes: Sequence[str | tuple[str, Any]] = collect_overrides(set_, device)
-        lines = with_variants(scenario, strategies, variant or [], changes)
+        overrides: Sequence[str | tuple[str, Any]] = collect_overrides(set_, device)
+        entries = with_variants(scenario, strategies, variant or [], overrides)
         if personal is not None:
-            lines, changes = add_personal_variants(scenario, lines, personal, changes)
-        loaded = read_with_strategies(scenario, lines, changes)
+            entries, overrides = add_personal_variants(scenario, entries, personal, overrides)
+        loaded = read_with_strategies(scenario, entries, overrides)
     if not quiet:
         variants = loaded.origin.variants if loaded.origin is not None else ()
-        warn(loaded, ["strategy", *(key for one in variants for key in one.says)] if variants or loaded.compare else ())
+        warn(
+            loaded,
+            ["strategy", *(key for entry in variants for key in entry.says)] if variants or loaded.compare else (),
+        )
 
     from fedsim.study.seeds import parse_seeds, seed_numbers
 
-    numbers = seed_numbers(parse_seeds(seeds), loaded.seed)
-    own = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
-    if forking.count_worker_processes(parallel, loaded.rounds * len(loaded.compare or ()) * len(numbers), own=own) > 1:
+    seed_list = seed_numbers(parse_seeds(seeds), loaded.seed)
+    is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
+    if (
+        forking.count_worker_processes(
+            parallel, loaded.rounds * len(loaded.compare or ()) * len(seed_list), own=is_serial
+        )
+        > 1
+    ):
         forking.start()  # The fork server starts up while this process imports the remaining modules.
 
     from fedsim.analysis.comparison import build_tables
@@ -122,9 +130,9 @@ def compare(
     from fedsim.study.search.tuning import Asked
 
     with exiting_on_signal():
-        found = run_all(
+        comparison = run_all(
             loaded,
-            seeds=numbers,
+            seeds=seed_list,
             out=out,
             baseline=baseline,
             target=None if target is None else parse_target(target),
@@ -136,27 +144,27 @@ def compare(
             tell=None if quiet else print_run,
             say=None if quiet else partial(typer.echo, err=True),
         )
-    for table in build_tables(found):
+    for table in build_tables(comparison):
         typer.echo(f"\n{table.as_text()}")
-    names = ", ".join((TABLE, RESULT, PICTURE, PAGE, *([TUNING] if found.tuning is not None else [])))
-    papers = ", ".join((FIGURE, TEX, MARKDOWN, CSV))
-    typer.echo(f"\n{found.folder}/: {names}; for a paper {papers}; and a folder for each run")
-    for reason in found.anew:
+    names = ", ".join((TABLE, RESULT, PICTURE, PAGE, *([TUNING] if comparison.tuning is not None else [])))
+    paper_files = ", ".join((FIGURE, TEX, MARKDOWN, CSV))
+    typer.echo(f"\n{comparison.folder}/: {names}; for a paper {paper_files}; and a folder for each run")
+    for reason in comparison.anew:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_remarks(found)
-    if found.exit_code:
-        raise typer.Exit(found.exit_code)
+    print_remarks(comparison)
+    if comparison.exit_code:
+        raise typer.Exit(comparison.exit_code)
 
 
-def print_remarks(found: Comparison) -> None:
+def print_remarks(comparison: Comparison) -> None:
     """Print which runs failed, had no participants, or are missing from the results database."""
-    print_failed((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.failed)
-    print_empty((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.entries)
-    if found.lost:
-        count = f"{len(found.lost)} of {len(found.entries)} runs are not in their store"
+    print_failed((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.failed)
+    print_empty((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.entries)
+    if comparison.lost:
+        count = f"{len(comparison.lost)} of {len(comparison.entries)} runs are not in the results database"
         typer.echo(f"{count}, so their probes and round 0 are missing; pass --overwrite to rerun them", err=True)
 
 
 def print_run(entry: ComparedRun) -> None:
-    """Print how a run ended, in one line."""
+    """Print one line with a finished run's seed, strategy, status and final metrics."""
     print_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome)

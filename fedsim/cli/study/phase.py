@@ -1,4 +1,4 @@
-"""`fedsim phase`: map the strategy with the lowest update error over a grid of two settings."""
+"""`fedsim phase`: show which strategy has the lowest update error in each cell of a grid of two settings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedsim.cli.study.progress import exiting_on_signal, warn
 
 
 def phase(
-    scenario: Annotated[Path, typer.Argument(help="The scenario file. Errors are measured along its strategy's run.")],
+    scenario: Annotated[Path, typer.Argument(help="The scenario file. Its strategy trains the model in each cell.")],
     x: Annotated[
         str, typer.Option("--x", metavar="KEY=a..b", help="The key on the x axis, with a range or a list a,b,c.")
     ],
@@ -52,7 +52,10 @@ def phase(
     set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the map.")] = False,
 ) -> None:
-    """Map the strategy with the lowest update error over two settings, and test the region borders by training.
+    """Show which strategy has the lowest update error in each cell of a grid of two settings.
+
+    The error is measured against the update under full participation. Where neighboring cells have different winners,
+    fedsim trains both strategies to test the prediction.
 
     After an interruption, run the same command again to continue. Finished runs are not repeated.
 
@@ -63,7 +66,7 @@ def phase(
     from fedsim.study.axes import parse_axis, parse_grid
 
     columns, rows = parse_grid(grid)
-    across, up = parse_axis("--x", x, columns), parse_axis("--y", y, rows)
+    x_axis, y_axis = parse_axis("--x", x, columns), parse_axis("--y", y, rows)
 
     from fedsim.study.phase import phase as run_all
     from fedsim.study.phase import read_family
@@ -71,12 +74,12 @@ def phase(
 
     loaded = read_family(scenario, family, set_ or [])
     if not quiet:
-        warn(loaded, (across.key, up.key))
+        warn(loaded, (x_axis.key, y_axis.key))
     with exiting_on_signal():
-        found = run_all(
+        phase_map = run_all(
             loaded,
-            across,
-            up,
+            x_axis,
+            y_axis,
             seeds=seed_numbers(parse_seeds(seeds), loaded.seed),
             updates=updates,
             probes=probes,
@@ -90,13 +93,13 @@ def phase(
 
     from fedsim.analysis.phase.files import BORDERS, FIGURE, PICTURE, TABLE
 
-    typer.echo(f"\n{found.as_table().as_text()}")
-    if found.trials:
+    typer.echo(f"\n{phase_map.as_table().as_text()}")
+    if phase_map.trials:
         typer.echo("\nat the borders, compared with the neighboring cell's strategy, the predicted strategy")
-        typer.echo(f"  ended nearer to the model of full participation in {found.nearer}")
-        typer.echo(f"  ended with the lower test loss in {found.lower}")
-    typer.echo(f"\n{found.folder}/: {', '.join((TABLE, BORDERS, PICTURE, FIGURE))}, and a folder for each run")
-    for run in found.failed:
+        typer.echo(f"  ended nearer to the model of full participation in {phase_map.nearer}")
+        typer.echo(f"  ended with the lower test loss in {phase_map.lower}")
+    typer.echo(f"\n{phase_map.folder}/: {', '.join((TABLE, BORDERS, PICTURE, FIGURE))}, and a folder for each run")
+    for run in phase_map.failed:
         typer.echo(f"{run.folder.name}: {run.status}: {run.error}", err=True)
-    if found.exit_code:
-        raise typer.Exit(found.exit_code)
+    if phase_map.exit_code:
+        raise typer.Exit(phase_map.exit_code)

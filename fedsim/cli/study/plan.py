@@ -34,16 +34,16 @@ def plan(
 
     from fedsim.study.plan import estimate_run
 
-    found = estimate_run(loaded, probe_rounds=probe_rounds)
+    estimate = estimate_run(loaded, probe_rounds=probe_rounds)
     sections = (_format_settings, _describe_cohorts, _format_requirements, _describe_time_estimate)
-    typer.echo("\n\n".join("\n".join(describe(found)) for describe in sections))
-    found.check()
+    typer.echo("\n\n".join("\n".join(describe(estimate)) for describe in sections))
+    estimate.check()
 
 
-def _format_settings(found: RunEstimate) -> list[str]:
-    rows = [(key, _format_value(one.value), _format_source(one)) for key, one in found.values.items()]
-    wide, high = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
-    return ["values", *(f"  {key:<{wide}}  {value:<{high}}  {source}" for key, value, source in rows)]
+def _format_settings(estimate: RunEstimate) -> list[str]:
+    rows = [(key, _format_value(setting.value), _format_source(setting)) for key, setting in estimate.values.items()]
+    key_width, value_width = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
+    return ["values", *(f"  {key:<{key_width}}  {value:<{value_width}}  {source}" for key, value, source in rows)]
 
 
 def _format_value(value: Any) -> str:
@@ -53,53 +53,55 @@ def _format_value(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
-def _format_source(one: Sourced) -> str:
-    if one.place is not None and one.source in ("file", "base"):
-        return f"{one.place.file}:{one.place.line}"
-    return one.source
+def _format_source(setting: Sourced) -> str:
+    if setting.place is not None and setting.source in ("file", "base"):
+        return f"{setting.place.file}:{setting.place.line}"
+    return setting.source
 
 
-def _describe_cohorts(found: RunEstimate) -> list[str]:
-    cohorts = found.cohorts
-    looked = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.rounds:,} rounds"
-    how = "" if cohorts.exact else f", as in the first {cohorts.rounds:,} rounds"
-    empty = f"P(empty) {cohorts.empty:.3g}{how}; about {cohorts.empty * found.scenario.rounds:,.3g} empty rounds"
+def _describe_cohorts(estimate: RunEstimate) -> list[str]:
+    cohorts = estimate.cohorts
+    observed = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.rounds:,} rounds"
+    sample_note = "" if cohorts.exact else f", as in the first {cohorts.rounds:,} rounds"
+    empty = (
+        f"P(empty) {cohorts.empty:.3g}{sample_note}; about {cohorts.empty * estimate.scenario.rounds:,.3g} empty rounds"
+    )
     return [
-        f"cohort  {cohorts.expected:,.4g} of {found.num_clients:,} clients expected, {looked}",
-        f"        {empty} of {found.scenario.rounds:,}",
+        f"cohort  {cohorts.expected:,.4g} of {estimate.num_clients:,} clients expected, {observed}",
+        f"        {empty} of {estimate.scenario.rounds:,}",
     ]
 
 
-def _format_requirements(found: RunEstimate) -> list[str]:
+def _format_requirements(estimate: RunEstimate) -> list[str]:
     from fedsim.engine.run.capacity import format_bytes
 
-    rows = [(need.name, format_bytes(need.count), need.place, need.note) for need in found.needs]
-    wide = max(len(row[0]) for row in rows)
-    lines = [f"memory  ({found.num_parameters:,} parameters; in addition to what this process already uses)"]
-    lines += [f"  {name:<{wide}}  {size:>10}  {place:<12}  {note}" for name, size, place, note in rows]
-    for place, free in found.free.items():
+    rows = [(need.name, format_bytes(need.count), need.place, need.note) for need in estimate.needs]
+    width = max(len(row[0]) for row in rows)
+    lines = [f"memory  ({estimate.num_parameters:,} parameters; in addition to what this process already uses)"]
+    lines += [f"  {name:<{width}}  {size:>10}  {resource:<12}  {note}" for name, size, resource, note in rows]
+    for resource, free in estimate.free.items():
         lines.append(
-            f"  {'all of ' + place:<{wide}}  {format_bytes(found.get_required_bytes(place)):>10}"
+            f"  {'total ' + resource:<{width}}  {format_bytes(estimate.get_required_bytes(resource)):>10}"
             f"  of {format_bytes(free)} free"
         )
     return lines
 
 
-def _describe_time_estimate(found: RunEstimate) -> list[str]:
-    speed = found.speed
-    if speed is None or found.total_s is None:
+def _describe_time_estimate(estimate: RunEstimate) -> list[str]:
+    speed = estimate.speed
+    if speed is None or estimate.total_s is None:
         return ["time    not estimated: no rounds were run"]
-    rounds = f"{found.scenario.rounds:,} rounds, {found.evaluations:,} evaluations"
+    rounds = f"{estimate.scenario.rounds:,} rounds, {estimate.evaluations:,} evaluations"
     return [
-        f"time    {_format_duration(speed.round_s)} a round {_describe_speed_range(speed)}",
-        f"        {_format_duration(found.total_s)} in all: {rounds}",
+        f"time    {_format_duration(speed.round_s)} per round {_describe_speed_range(speed)}",
+        f"        {_format_duration(estimate.total_s)} in total: {rounds}",
     ]
 
 
 def _describe_speed_range(speed: TrialTimings) -> str:
     return (
         f"(median of {speed.rounds} here; {_format_duration(speed.fastest_s)} to {_format_duration(speed.slowest_s)}), "
-        f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} an evaluation"
+        f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} per evaluation"
     )
 
 

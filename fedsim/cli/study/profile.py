@@ -39,17 +39,17 @@ def profile(
     from fedsim.system.terminal import escape_control_characters
 
     if out is not None:
-        found = profile_run(loaded, out)
-        draw(replace(found, name=escape_control_characters(found.name)), out / PICTURE)
+        timings = profile_run(loaded, out)
+        draw(replace(timings, name=escape_control_characters(timings.name)), out / PICTURE)
     else:
         with tempfile.TemporaryDirectory() as folder:
-            found = profile_run(loaded, Path(folder) / "run")
-    _print_profile(found)
+            timings = profile_run(loaded, Path(folder) / "run")
+    _print_profile(timings)
     if out is not None:
         typer.echo(f"\npicture of the median round: {out / PICTURE}")
 
 
-def _print_profile(found: Profile) -> None:
+def _print_profile(timings: Profile) -> None:
     from rich.table import Table
     from rich.text import Text
 
@@ -57,20 +57,24 @@ def _print_profile(found: Profile) -> None:
     from fedsim.system.terminal import escape_control_characters
 
     console = create_console()
-    title = f"{found.name}: {1e3 * found.wall_s:.2f} ms a round (median of {len(found.rounds)}); mean ms by phase"
+    title = f"{timings.name}: {1e3 * timings.wall_s:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"
     table = Table(
         title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
     )
-    shown = [phase for phase in PHASES if any(found.compute_mean_seconds(actor, phase) > 0 for actor in found.actors)]
+    shown = [
+        phase for phase in PHASES if any(timings.compute_mean_seconds(process, phase) > 0 for process in timings.actors)
+    ]
     table.add_column("", no_wrap=True)
     for phase in (*shown, "sum"):
         table.add_column(phase, justify="right", no_wrap=True)
-    for actor in found.actors:
-        spent = [found.compute_mean_seconds(actor, phase) for phase in shown]
-        table.add_row(actor, *(f"{1e3 * one:.3f}" if one else "-" for one in spent), f"{1e3 * sum(spent):.3f}")
+    for process in timings.actors:
+        spent = [timings.compute_mean_seconds(process, phase) for phase in shown]
+        table.add_row(
+            process, *(f"{1e3 * seconds:.3f}" if seconds else "-" for seconds in spent), f"{1e3 * sum(spent):.3f}"
+        )
     console.print(table, markup=False)
-    console.print(f"\ntraining: {found.training}", markup=False)
+    console.print(f"\ntraining: {timings.training}", markup=False)
     for phase in shown:
         console.print(f"{phase:>10}  {MEANING[phase]}", markup=False)
-    if "evaluate" not in shown and "driver" in found.actors:
+    if "evaluate" not in shown and "driver" in timings.actors:
         console.print(f"{'evaluate':>10}  ran in a background thread and is not included above", markup=False)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def exiting_on_signal() -> Iterator[None]:
-    """On a stop signal, print how to continue and exit with the signal's exit code."""
+    """Turn Ctrl-C or SIGTERM during a study into a message on how to continue, and exit with the signal's code."""
     from fedsim.system.signals import Stopped
 
     try:
@@ -30,8 +30,8 @@ def print_outcome(label: str, outcome: RunResult) -> None:
     from fedsim.metrics.registry import get_display_name
 
     final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.headlines.items())
-    again = " (finished before)" if outcome.recognised else ""
-    typer.echo(f"{label}  {outcome.status}{again}  {final}".rstrip())
+    reused_note = " (finished before)" if outcome.recognised else ""
+    typer.echo(f"{label}  {outcome.status}{reused_note}  {final}".rstrip())
 
 
 WARNING_DEPENDENCIES = {
@@ -59,18 +59,18 @@ def warn(scenario: Scenario, axes: Iterable[str] = ()) -> None:
             typer.echo(str(warning), err=True)
 
 
-def print_empty(ended: Iterable[tuple[str, RunResult | None]]) -> None:
+def print_empty(results: Iterable[tuple[str, RunResult | None]]) -> None:
     """Print the runs that had no participants, with the reason. Their metrics describe the initial model."""
-    found: dict[str, list[str]] = {}
-    for words, outcome in ended:
+    labels_by_reason: dict[str, list[str]] = {}
+    for label, outcome in results:
         if outcome is not None and "empty" in outcome.summary:
-            found.setdefault(str(outcome.summary["empty"]), []).append(words)
-    for why, runs in found.items():
+            labels_by_reason.setdefault(str(outcome.summary["empty"]), []).append(label)
+    for reason, runs in labels_by_reason.items():
         others = f" and {len(runs) - 1} more" if len(runs) > 1 else ""
-        typer.echo(f"{runs[0]}{others}: {why}", err=True)
+        typer.echo(f"{runs[0]}{others}: {reason}", err=True)
 
 
 def print_failed(failed: Iterable[tuple[str, RunResult]]) -> None:
     """Print the error of each failed run."""
-    for words, outcome in failed:
-        typer.echo(f"{words}: {outcome.status}: {outcome.error}", err=True)
+    for label, outcome in failed:
+        typer.echo(f"{label}: {outcome.status}: {outcome.error}", err=True)

@@ -63,7 +63,7 @@ def reproduce(
     if not quiet:
         warn(read_card(card, collect_overrides(set_, device), quick=quick))
     with exiting_on_signal():
-        found = run(
+        result = run(
             card,
             collect_overrides(set_, device),
             quick=quick,
@@ -75,27 +75,26 @@ def reproduce(
             say=None if quiet else partial(typer.echo, err=True),
         )
     if not quiet:
-        for table in found.tables[1:]:
+        for table in result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
-    _print_verdicts(found)
-    typer.echo(f"\n{found.found.folder}/: {RESULT}, {PAGE}, {PICTURE}, {FIGURE}, and the files of `fedsim compare`")
-    print_remarks(found.found)
+    _print_verdicts(result)
+    typer.echo(f"\n{result.found.folder}/: {RESULT}, {PAGE}, {PICTURE}, {FIGURE}, and the files of `fedsim compare`")
+    print_remarks(result.found)
 
 
-def _print_verdicts(found: CardResult) -> None:
-    form = ", quick form" if found.quick else ""
-    typer.echo(f"\n{found.name}{form}: {found.card.title}")
-    wide = max(len(one.verdict_text) for one in found.claim_results)
-    for one, row in zip(found.claim_results, found.claims.rows, strict=True):
-        typer.echo(
-            f"  {one.verdict_text:<{wide}}  {one.claim.says}\n  {'':<{wide}}  {row[4]}: {row[2]}, {row[3]} seeds"
-        )
+def _print_verdicts(result: CardResult) -> None:
+    form = ", quick version" if result.quick else ""
+    typer.echo(f"\n{result.name}{form}: {result.card.title}")
+    width = max(len(tested.verdict_text) for tested in result.claim_results)
+    for tested, row in zip(result.claim_results, result.claims.rows, strict=True):
+        typer.echo(f"  {tested.verdict_text:<{width}}  {tested.claim.says}")
+        typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seeds")
 
 
 def _print_cards() -> None:
     from fedsim.study.reproduce import list_builtin_cards, read_about
 
-    typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs the quick form.")
+    typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs a short version.")
     for name, path in list_builtin_cards().items():
         card, dataset = read_about(path)
         assert card is not None, f"{name}: the built-in card is invalid"

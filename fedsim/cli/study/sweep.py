@@ -52,7 +52,7 @@ def sweep(
         search = loaded.origin.search if loaded.origin is not None else None
         warn(loaded, [*(loaded.sweep or ()), *(search.axes if search is not None else ())])
     with exiting_on_signal():
-        found = run_all(
+        result = run_all(
             scenario,
             collect_overrides(set_, device),
             out=out,
@@ -62,15 +62,15 @@ def sweep(
             tell=None if quiet else _print_point,
             say=None if quiet else partial(typer.echo, err=True),
         )
-    if found.judge is not None:
-        typer.echo(f"\n{_describe_best_trial(found)}")
-    typer.echo(f"\n{_build_table(found).as_text()}\n\n{found.folder}/: {TABLE}, and a folder for each run")
-    for reason in found.anew:
+    if result.judge is not None:
+        typer.echo(f"\n{_describe_best_trial(result)}")
+    typer.echo(f"\n{_build_table(result).as_text()}\n\n{result.folder}/: {TABLE}, and a folder for each run")
+    for reason in result.anew:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_failed((point.settings_text, point.outcome) for point in found.failed if point.outcome is not None)
-    print_empty((point.settings_text, point.outcome) for point in found.points)
-    if found.exit_code:
-        raise typer.Exit(found.exit_code)
+    print_failed((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
+    print_empty((point.settings_text, point.outcome) for point in result.points)
+    if result.exit_code:
+        raise typer.Exit(result.exit_code)
 
 
 def _print_point(point: GridPoint) -> None:
@@ -78,54 +78,56 @@ def _print_point(point: GridPoint) -> None:
     print_outcome(point.settings_text, point.outcome)
 
 
-def _describe_best_trial(found: Sweep) -> str:
+def _describe_best_trial(result: Sweep) -> str:
     """Return one line with the best trial of a search and the number of trials by outcome."""
     from fedsim.analysis.tables import format_settings
 
-    assert found.judge is not None, "called only after a search"
-    number, ended = found.judge.best_trial, [one.status for one in found.judge.trials.values()]
-    counts = ", ".join(f"{ended.count(how)} {how}" for how in dict.fromkeys(ended))
-    if number is None or found.best is None:
+    assert result.judge is not None, "called only after a search"
+    number, statuses = result.judge.best_trial, [score.status for score in result.judge.trials.values()]
+    counts = ", ".join(f"{statuses.count(status)} {status}" for status in dict.fromkeys(statuses))
+    if number is None or result.best is None:
         return f"no trial finished ({counts})"
-    words, value = format_settings(found.best), found.judge.trials[number].value
-    return f"best of {len(ended)} trials ({counts}): trial {number}, {words}: {found.judge.metric} {value:.4g}"
+    settings, value = format_settings(result.best), result.judge.trials[number].value
+    return f"best of {len(statuses)} trials ({counts}): trial {number}, {settings}: {result.judge.metric} {value:.4g}"
 
 
-def _build_table(found: Sweep) -> TextTable:
+def _build_table(result: Sweep) -> TextTable:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
     from fedsim.analysis.tables import TextTable, format_axis_value, format_number, format_with_interval
     from fedsim.metrics.registry import HEADLINES, get_display_name
 
-    personal = (point.outcome.personal_metric for point in found.points if point.outcome is not None)
+    personal = (point.outcome.personal_metric for point in result.points if point.outcome is not None)
     main = [*dict.fromkeys(filter(None, personal)), *HEADLINES]
-    axes = list(found.points[0].values)
-    how = ("ended",) if found.judge is not None else ()
-    seeds = len({point.values["seed"] for point in found.points if "seed" in point.values})
+    axes = list(result.points[0].values)
+    trial_column = ("ended",) if result.judge is not None else ()
+    seeds = len({point.values["seed"] for point in result.points if "seed" in point.values})
     if seeds > 1:
-        groups = found.over_seeds()
+        groups = result.over_seeds()
         others = [axis for axis in axes if axis != "seed"]
         names = [name for name in main if any(name in means for _, _, means in groups)]
         rows = [
             (
                 *(format_axis_value(values[axis]) for axis in others),
-                *(found.ended(values["trial"]) for _ in how),
-                f"{good}/{seeds}",
+                *(result.ended(values["trial"]) for _ in trial_column),
+                f"{succeeded}/{seeds}",
                 *(format_with_interval(means[n]) if n in means else "–" for n in names),
             )
-            for values, good, means in groups
+            for values, succeeded, means in groups
         ]
         return TextTable(
-            f"mean ± 95 % over {seeds} seeds", (*others, *how, "runs", *map(get_display_name, names)), tuple(rows)
+            f"mean ± 95 % over {seeds} seeds",
+            (*others, *trial_column, "runs", *map(get_display_name, names)),
+            tuple(rows),
         )
-    finals = [point.outcome.headlines if point.outcome is not None else {} for point in found.points]
+    finals = [point.outcome.headlines if point.outcome is not None else {} for point in result.points]
     names = [name for name in main if any(name in final for final in finals)]
     rows = [
         (
             *(format_axis_value(point.values[axis]) for axis in axes),
-            *(found.ended(point.values["trial"]) for _ in how),
+            *(result.ended(point.values["trial"]) for _ in trial_column),
             point.outcome.status if point.outcome is not None else "not run",
             *(format_number(final.get(name, nan), ".4g") for name in names),
         )
-        for point, final in zip(found.points, finals, strict=True)
+        for point, final in zip(result.points, finals, strict=True)
     ]
-    return TextTable("runs", (*axes, *how, "status", *map(get_display_name, names)), tuple(rows))
+    return TextTable("runs", (*axes, *trial_column, "status", *map(get_display_name, names)), tuple(rows))

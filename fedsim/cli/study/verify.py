@@ -30,11 +30,11 @@ def verify(
     if replay_scalars:
         from fedsim.study.replay import replay
 
-        found = replay(folder, rounds)
+        result = replay(folder, rounds)
     else:
         from fedsim.study.verify import verify as train_again
 
-        found = train_again(folder, rounds)
-    typer.echo(str(found))
-    if found.differences:
+        result = train_again(folder, rounds)
+    typer.echo(str(result))
+    if result.differences:
         raise typer.Exit(1)

@@ -1,1 +1,1 @@
-"""Run the runs of a study as tasks on a Ray cluster, and collect their folders on the driver."""
+"""Execute the runs of a comparison or sweep as tasks on a Ray cluster, and copy their folders to the driver."""

@@ -1,4 +1,4 @@
-"""Keep a study's cluster connection open between its stages, so that Ray's workers need not import PyTorch again."""
+"""Keep the Ray connection open between the stages of a study, so that Ray's workers need not import PyTorch again."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 
 class _OpenSession:
-    """The address of the open session, if any, and the exit stack that closes it."""
+    """The cluster address of the open Ray session, if any, and the exit stack that closes the session."""
 
     def __init__(self) -> None:
         self.address: str | None = None
@@ -19,31 +19,31 @@ class _OpenSession:
         self.stack.close()
 
 
-_kept: ContextVar[_OpenSession | None] = ContextVar("kept", default=None)
+_open_session: ContextVar[_OpenSession | None] = ContextVar("session", default=None)
 
 
 @contextmanager
 def keeping_session_open() -> Iterator[None]:
-    """Keep a session that `connected_to_cluster` opens inside this block open until the block ends."""
-    kept = _OpenSession()
-    token = _kept.set(kept)
+    """Keep any Ray session that is opened inside this `with` block open until the block ends, so that it is reused."""
+    session = _OpenSession()
+    token = _open_session.set(session)
     try:
-        with kept.stack:
+        with session.stack:
             yield
     finally:
-        _kept.reset(token)
+        _open_session.reset(token)
 
 
 def disconnect() -> None:
-    """Close the kept session. A process can have only one Ray session, and the next run may open its own."""
-    kept = _kept.get()
-    if kept is not None:
-        kept.close()
+    """Close the Ray session that a study keeps open. A process can have only one, and the next run may open its own."""
+    session = _open_session.get()
+    if session is not None:
+        session.close()
 
 
 @contextmanager
 def connected_to_cluster(address: str) -> Iterator[None]:
-    """Connect to the cluster at `address` for this block, or reuse the kept session.
+    """Connect to the Ray cluster at `address` for a `with` block, or reuse the session that a study keeps open.
 
     Raises
     ------
@@ -51,13 +51,13 @@ def connected_to_cluster(address: str) -> Iterator[None]:
     """
     from fedsim.backends.ray.session import open_ray_session
 
-    kept = _kept.get()
-    if kept is None:
+    session = _open_session.get()
+    if session is None:
         with open_ray_session(address, 1):
             yield
         return
-    if kept.address != address:
-        kept.close()
-        kept.stack.enter_context(open_ray_session(address, 1))
-        kept.address = address
+    if session.address != address:
+        session.close()
+        session.stack.enter_context(open_ray_session(address, 1))
+        session.address = address
     yield

@@ -1,6 +1,6 @@
-"""Dispatch the runs of a study to a Ray cluster, one group of runs per core, and retry the groups that are lost.
+"""Send the runs of a comparison or sweep to a Ray cluster in groups, and retry the groups whose process dies.
 
-Such a group is called a share. One Ray task trains its runs together, in a temporary folder on its machine. When the
+One Ray task uses one core. It trains a group of runs together, in a temporary folder on its machine. When the
 task ends, the driver stores the run folders and writes their metrics to the study's database. A finished run is
 therefore never lost, whichever process is killed afterward.
 """
@@ -35,11 +35,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SHARES, FEWEST = 3, 8
-"""Aim for `SHARES` shares per core, so that fast machines take more and a lost share loses little work. A group is not
-split into fewer than `FEWEST` runs for that purpose."""
-TOGETHER, ALONE = 2, 3
-"""After `TOGETHER` losses of a share, its runs are tried separately. A single run fails after `ALONE` losses."""
+SHARES = 3
+"""The intended number of Ray tasks per core. With several, fast machines take more and a crash loses little work."""
+FEWEST = 8
+"""Groups of runs are not split below this size just to reach `TASKS_PER_CORE`."""
+TOGETHER = 2
+"""After the process of a group of runs has died this many times, the runs are retried separately."""
+ALONE = 3
+"""A single run fails after its process has died this many times."""
 SAVING_S = 30.0
 """Time limit for the machines to save their runs after a signal."""
 Say = Callable[[str], None]
@@ -55,7 +58,7 @@ def run_there(
     done: Done,
     say: Say | None = None,
 ) -> None:
-    """Run jobs on a cluster, at most `parallel` shares at a time. With None, run one share per core.
+    """Execute a study's runs on a Ray cluster, with at most `parallel` tasks at a time (None: one task per core).
 
     An autoscaler is asked for one core per job, or for `parallel` cores.
 
@@ -69,17 +72,22 @@ def run_there(
     with signals.handling(), connected_to_cluster(address):
         from fedsim.backends.ray.version_check import check_versions
 
-        signals.reinstall_handlers()  # Ray has replaced the signal handlers
+        signals.reinstall_handlers()  # Ray has replaced the signal handlers.
         cores = _count_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
         dispatcher = _Dispatcher(check_versions(), parallel, signals, done, report)
-        found = group_into_shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
-        places = list(jobs)
-        report(f"{found}{' of' if found.parallel > 1 else ', on'} the cluster at {address}")
-        dispatcher.run([{places[number]: jobs[places[number]] for number in group} for group in found.groups], cores)
+        grouping = group_into_shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
+        indices = list(jobs)
+        report(f"{grouping}{' of' if grouping.parallel > 1 else ', on'} the cluster at {address}")
+        dispatcher.run(
+            [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups], cores
+        )
 
 
 def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
-    """Return the cluster's number of cores, up to `wanted`. Wait for the first, and with `grow` for the autoscaler."""
+    """Return the number of CPU cores in the Ray cluster, up to `wanted`.
+
+    Waits until there is at least one. With `grow`, it also asks the autoscaler for more and waits for them.
+    """
     from fedsim.backends.ray.cluster import count_hosts
 
     def notice(text: str, **_: Any) -> None:
@@ -89,7 +97,7 @@ def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
 
 
 def group_into_shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> StreamAssignment:
-    """Group runs into shares for a cluster with `cores` cores.
+    """Split a study's runs into groups, one per Ray task, for a cluster with `cores` cores.
 
     >>> from fedsim.scenario import from_dict
     >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
@@ -97,13 +105,13 @@ def group_into_shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> 
     >>> [len(group) for group in group_into_shares([one] * 60, 2, lanes=True).groups]
     [10, 10, 10, 10, 10, 10]
     """
-    most = min(MOST, max(FEWEST, -(-len(scenarios) // (SHARES * cores))))
-    return group_into_streams(scenarios, cores, lanes=lanes, most=most)
+    max_size = min(MOST, max(FEWEST, -(-len(scenarios) // (SHARES * cores))))
+    return group_into_streams(scenarios, cores, lanes=lanes, most=max_size)
 
 
 @dataclass(frozen=True)
 class _DispatchGroup:
-    """Runs that are dispatched together, and how often they have been lost."""
+    """Runs that are sent to the cluster as one Ray task, and the number of times that their process has died."""
 
     jobs: Numbered
     lost: int = 0
@@ -113,23 +121,23 @@ class _Dispatcher:
     """Sends groups of runs to the machines of a cluster and stores the results."""
 
     def __init__(
-        self, versions: VersionCheck, parallel: int | None, signals: StopSignals, done: Done, report: Say
+        self, versions: VersionCheck, parallel: int | None, signals: StopSignals, on_result: Done, report: Say
     ) -> None:
         import ray
 
         from fedsim.backends.ray.cluster import ClusterLossDetector
 
         self._versions, self._parallel, self._signals = versions, parallel, signals
-        self._done, self._report = done, report
+        self._on_result, self._report = on_result, report
         # Ray's retries are off, because this class counts the losses of each run.
         self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_share)
-        self._watch = ClusterLossDetector("run the same command again to continue with the remaining runs")
+        self._loss_detector = ClusterLossDetector("run the same command again to continue with the remaining runs")
         self._inputs = SharedInputs(ray.put)
         self._running: dict[Any, _DispatchGroup] = {}
         self._store_failed = False
 
     def run(self, groups: list[Numbered], cores: int) -> None:
-        """Run the groups until every job has ended. `cores` is the number of cores at the start."""
+        """Send groups of runs to the cluster until all have ended. `cores` is the initial number of cores."""
         import ray
 
         for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
@@ -137,18 +145,18 @@ class _Dispatcher:
         waiting = deque(map(_DispatchGroup, groups))
         try:
             while waiting or self._running:
-                left = len(waiting) + len(self._running)
+                remaining = len(waiting) + len(self._running)
                 # Machines that join are used. If machines leave, the surplus tasks wait in Ray's queue, which makes
                 # an autoscaler replace the machines.
-                cores = max(cores, _count_cores(min(left, self._parallel or left), self._report, grow=False))
+                cores = max(cores, _count_cores(min(remaining, self._parallel or remaining), self._report, grow=False))
                 while waiting and len(self._running) < cores:
                     self._send(waiting.popleft())
                 ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
-                self._watch.check()
+                self._loss_detector.check()
                 for task in ready:
-                    with self._signals.deferring():  # a finished run is stored even if a signal arrives
+                    with self._signals.deferring():  # Store finished runs even if a signal arrives.
                         waiting.extend(self._receive_results(task))
-        except ClusterLostError:  # the machines cannot be asked to save
+        except ClusterLostError:  # The machines cannot be asked to save.
             raise
         except BaseException:
             with self._signals.deferring():
@@ -156,98 +164,98 @@ class _Dispatcher:
             raise
 
     def _send(self, group: _DispatchGroup) -> None:
-        jobs = {place: replace(job, scenario=_attach_study_store(job)) for place, job in group.jobs.items()}
-        paths = {one.path for job in jobs.values() for one in job.inputs if one.is_copied}
+        jobs = {index: replace(job, scenario=_attach_study_store(job)) for index, job in group.jobs.items()}
+        paths = {file.path for job in jobs.values() for file in job.inputs if file.is_copied}
         paths |= {str(path) for job in jobs.values() for path in collect_plugin_sources(job.scenario).values()}
-        begun = {
-            place: pack_folder(job.folder)
-            for place, job in jobs.items()
+        partial_runs = {
+            index: pack_folder(job.folder)
+            for index, job in jobs.items()
             if not job.anew and (job.folder / SCENARIO).is_file()
         }
-        share = MachineShare(jobs, begun, self._inputs.get_references(sorted(paths)), str(Path.home()), self._versions)
-        self._running[self._task.remote(share)] = group
+        task = MachineShare(
+            jobs, partial_runs, self._inputs.get_references(sorted(paths)), str(Path.home()), self._versions
+        )
+        self._running[self._task.remote(task)] = group
 
     def _receive_results(self, task: Any) -> Iterator[_DispatchGroup]:
-        """Store a task's results, and yield the groups that must be dispatched again."""
+        """Store the runs that a Ray task returned, and yield the groups of runs that must be sent again."""
         import ray
         from ray.exceptions import RayError, RayTaskError
 
         group = self._running.pop(task)
         try:
-            ended: Mapping[int, FinishedRun] = ray.get(task)
+            runs: Mapping[int, FinishedRun] = ray.get(task)
         except RayTaskError as error:
             if isinstance(error.cause, FedsimError):
                 raise error.cause from error
             yield from self._retry_lost_runs(group, f"{type(error.cause).__name__}: {error.cause}")
         except RayError as error:
-            self._watch.check(thoroughly=True)
+            self._loss_detector.check(thoroughly=True)
             yield from self._retry_lost_runs(group, f"{type(error).__name__}: {' '.join(str(error).split())[:160]}")
         else:
             stopped = {}
-            for place, one in ended.items():
-                result = self._store_run(group.jobs[place], one)
-                if one.status == "interrupted":
-                    stopped[place] = group.jobs[place]
+            for index, run in runs.items():
+                result = self._store_run(group.jobs[index], run)
+                if run.status == "interrupted":
+                    stopped[index] = group.jobs[index]
                 else:
-                    self._done(place, result)
+                    self._on_result(index, result)
             if stopped:
-                yield from self._retry_lost_runs(replace(group, jobs=stopped), "it received a signal on its machine")
+                yield from self._retry_lost_runs(replace(group, jobs=stopped), "the process received a stop signal")
 
-    def _retry_lost_runs(self, group: _DispatchGroup, why: str) -> Iterator[_DispatchGroup]:
-        """Yield the retries of a lost share: first as a group, then run by run, so that only the faulty run fails."""
+    def _retry_lost_runs(self, group: _DispatchGroup, cause: str) -> Iterator[_DispatchGroup]:
+        """Yield retries for runs whose process died: first together, then singly, so that only a faulty run fails."""
         lost, count = group.lost + 1, len(group.jobs)
         if lost < (TOGETHER if count > 1 else ALONE):
-            self._report(f"{count} runs lost their process on the cluster and are restarted: {why}")
+            self._report(f"restarting {count} runs, because their process on the cluster was lost: {cause}")
             yield replace(group, lost=lost)
         elif count > 1:
-            self._report(f"{count} runs lost their process on the cluster again and are restarted separately: {why}")
-            yield from (_DispatchGroup({place: job}) for place, job in group.jobs.items())
+            self._report(f"restarting {count} runs separately, because their process was lost again: {cause}")
+            yield from (_DispatchGroup({index: job}) for index, job in group.jobs.items())
         else:
-            for place, job in group.jobs.items():
-                text = f"its process on the cluster was lost {lost} times: {why}"
-                self._done(place, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, text))
+            for index, job in group.jobs.items():
+                text = f"the run's process on the cluster was lost {lost} times: {cause}"
+                self._on_result(index, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, text))
 
-    def _store_run(self, job: RunJob, ended: FinishedRun) -> RunResult:
-        """Write a run's folder to its final place and its metrics to the database."""
+    def _store_run(self, job: RunJob, run: FinishedRun) -> RunResult:
+        """Write the files of a run that finished on the cluster to its folder, and its metrics to the database."""
         try:
-            if ended.files:
-                install(ended.files, job.folder)
+            if run.files:
+                install(run.files, job.folder)
                 self._write_metrics(job)
         except FedsimError as error:
             return RunResult(job.folder, "failed", summary_in(job.folder), error.exit_code, str(error))
-        return RunResult(job.folder, ended.status, summary_in(job.folder), ended.exit_code, ended.error)
+        return RunResult(job.folder, run.status, summary_in(job.folder), run.exit_code, run.error)
 
     def _write_metrics(self, job: RunJob) -> None:
-        """Write a run's buffered metrics to the database. If that fails, the next study or run there writes them."""
+        """Write a run's buffered metrics to the database. If that fails, a later run or study writes them."""
         store = _attach_study_store(job).metrics.store or job.folder.absolute().parent / STORE
         try:
             deliver_spool(job.folder / SPOOL, store)
-        except Exception as error:  # any database error; the run's folder is complete regardless
+        except Exception as error:  # The run's folder is complete, whatever the database error.
             if not self._store_failed:
                 reason = " ".join(str(getattr(error, "orig", None) or error).split())
                 log.warning("%s cannot be written (%s); the metrics stay buffered in the run folders", store, reason)
             self._store_failed = True
 
     def _interrupt_machines(self) -> None:
-        """Make all machines save their runs, and store those runs so that they can be resumed."""
+        """Interrupt all Ray tasks, and store the checkpoints that they return so that the runs can be resumed."""
         import ray
         from ray.exceptions import RayError
 
+        if not self._running:
+            return
         for task in self._running:
-            ray.cancel(task, force=False)  # acts like Ctrl-C, so the task saves its runs
-        ready, _ = (
-            ray.wait(list(self._running), num_returns=len(self._running), timeout=SAVING_S)
-            if self._running
-            else ([], [])
-        )
+            ray.cancel(task, force=False)  # This acts like Ctrl-C, so the task saves its runs.
+        ready, _ = ray.wait(list(self._running), num_returns=len(self._running), timeout=SAVING_S)
         for task in ready:
             with suppress(RayError, FedsimError):
-                for place, one in ray.get(task).items():
-                    self._store_run(self._running[task].jobs[place], one)
+                for index, run in ray.get(task).items():
+                    self._store_run(self._running[task].jobs[index], run)
 
 
 def _attach_study_store(job: RunJob) -> Scenario:
-    """Return a job's scenario with the study's database, as an absolute path or a URL."""
+    """Return a run's scenario with `metrics.store` set to the study's database, as an absolute path or a URL."""
     scenario = use_shared_store(job.scenario, job.folder)
     store = scenario.metrics.store
     if store is None or "://" in store:

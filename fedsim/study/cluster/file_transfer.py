@@ -25,16 +25,18 @@ YOUNG_S = 60.0
 
 
 def pack_folder(folder: Path) -> Files:
-    """Return the files of a run's folder. The result is empty if the folder does not exist."""
+    """Return the contents of a run folder's files by relative path, for transfer. Empty if the folder is missing."""
     files = (path for path in folder.rglob("*") if path.is_file())
     inside = {path.relative_to(folder): path for path in files}
     return {
-        place.as_posix(): path.read_bytes() for place, path in inside.items() if place.parts[0] not in (LOCK, MEMORY)
+        relative.as_posix(): path.read_bytes()
+        for relative, path in inside.items()
+        if relative.parts[0] not in (LOCK, MEMORY)
     }
 
 
 def unpack(files: Mapping[str, bytes], folder: Path) -> None:
-    """Write files into a folder."""
+    """Write files, given as contents by relative path, into a folder."""
     for name, content in files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -49,19 +51,19 @@ def install(files: Files, folder: Path) -> None:
     LockedError : another process is writing a run there.
     DiskError : the disk is full, or the folder cannot be written.
     """
-    with atomic_folder(folder) as arriving:
-        unpack(files, arriving)
+    with atomic_folder(folder) as staging:
+        unpack(files, staging)
         if folder.is_dir():
-            held = RunFolder(folder)
+            lock = RunFolder(folder)
             for item in folder.iterdir():
                 if item.name not in OWN:
-                    shutil.move(item, arriving / item.name)
+                    shutil.move(item, staging / item.name)
             shutil.rmtree(folder)
-            held.release()
+            lock.release()
 
 
 class SharedInputs:
-    """The input files of a study. Each file is uploaded once, however many runs and machines read it.
+    """Uploads the input files of a study to a Ray cluster, each only once, however many runs and machines read it.
 
     `put` uploads a file's content and returns a reference to it.
     """
@@ -71,18 +73,18 @@ class SharedInputs:
         self._known: dict[str, tuple[str, Any]] = {}
 
     def get_references(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
-        """Return the SHA-256 digest of each file and the reference to its content, by path."""
-        found = {}
+        """Upload any files not yet uploaded, and return each file's SHA-256 digest and Ray reference by path."""
+        references = {}
         for path in paths:
             if path not in self._known:
                 content = Path(path).read_bytes()
                 self._known[path] = (sha256(content).hexdigest(), self._put(content))
-            found[path] = self._known[path]
-        return found
+            references[path] = self._known[path]
+        return references
 
 
 def receive_inputs(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
-    """Write the files below `root` under their paths on the driver, unless this machine already has all of them."""
+    """Download the driver's input files into the folder `root`, unless this machine has identical files already."""
     if all(_has_digest(path, digest) for path, (digest, _) in files.items()):
         return
     # The leading slash is removed because `root / "/a"` is "/a".
@@ -99,18 +101,18 @@ def _has_digest(path: str, digest: str) -> bool:
 @contextmanager
 def working_folder() -> Iterator[Path]:
     """Yield a locked temporary folder, after removing the working folders that killed processes left behind."""
-    for left in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
+    for stale in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
         try:
-            if time.time() - left.stat().st_mtime < YOUNG_S:
+            if time.time() - stale.stat().st_mtime < YOUNG_S:
                 continue
-            held = RunFolder(left)
-        except (FedsimError, OSError):  # in use, or owned by another user
+            lock = RunFolder(stale)
+        except (FedsimError, OSError):  # The folder is in use, or belongs to another user.
             continue
-        shutil.rmtree(left, ignore_errors=True)
-        held.release()
+        shutil.rmtree(stale, ignore_errors=True)
+        lock.release()
     with tempfile.TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True) as name:
-        held = RunFolder(Path(name))  # the lock keeps other processes from removing it
+        lock = RunFolder(Path(name))  # The lock keeps other processes from removing the folder.
         try:
             yield Path(name)
         finally:
-            held.release()
+            lock.release()

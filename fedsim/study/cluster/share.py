@@ -1,4 +1,4 @@
-"""The Ray task that trains one group of a study's runs (a share) on a machine of the cluster."""
+"""The Ray task that trains one group of a study's runs on a machine of the cluster."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from fedsim.system.signals import Stopped, get_stop_signals
 
 @dataclass(frozen=True)
 class MachineShare:
-    """Runs that train together on one machine.
+    """The input of one Ray task: a group of runs that train together on one machine, and the files that they need.
 
     Attributes
     ----------
     jobs : the runs, by their number in the study. Their folders are the final ones on the driver's machine.
-    begun : the existing files of runs that were interrupted.
-    files : the input files of the runs, as returned by `SharedInputs.get_references`.
-    home : the driver's home folder, which `~` in the scenarios refers to.
+    partial_run_files : the existing files of runs that were interrupted.
+    input_files : the input files of the runs, as returned by `SharedInputs.get_references`.
+    driver_home : the driver's home folder, which `~` in the scenarios refers to.
     versions : the software versions that the machine must have.
     """
 
@@ -38,7 +38,7 @@ class MachineShare:
 
 @dataclass(frozen=True)
 class FinishedRun:
-    """The outcome of a run and the files of its folder. A run stopped by a signal has the status "interrupted"."""
+    """The status and files of a run that a cluster machine returns. After a signal, the status is "interrupted"."""
 
     status: str
     exit_code: int
@@ -50,41 +50,43 @@ _software = cache(read_software_versions)
 """Cached, because this process keeps running the code that it loaded even if the files change."""
 
 
-def run_share(share: MachineShare) -> dict[int, FinishedRun]:
-    """Train a share and return its runs by number. Runs that a signal interrupts are saved and returned too.
+def run_share(task: MachineShare) -> dict[int, FinishedRun]:
+    """Train a group of runs on this cluster machine, and return each run's status and files by its index.
+
+    Runs that a signal interrupts are saved and returned too.
 
     Raises
     ------
-    ClusterLostError : this machine has other software versions.
+    ClusterLostError : this machine's software versions differ from the driver's.
     """
     import ray
 
     address: Callable[[], str] = ray.util.get_node_ip_address
-    share.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
-    signals, found = get_stop_signals(), dict[int, FinishedRun]()
-    with working_folder() as place:
-        receive_inputs(share.files, ray.get, place / "files")
+    task.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
+    signals, finished = get_stop_signals(), dict[int, FinishedRun]()
+    with working_folder() as workspace:
+        receive_inputs(task.files, ray.get, workspace / "files")
         jobs = {
-            number: replace(job, folder=place / "runs" / str(number), bound_for=job.folder)
-            for number, job in share.jobs.items()
+            number: replace(job, folder=workspace / "runs" / str(number), bound_for=job.folder)
+            for number, job in task.jobs.items()
         }
-        for number, files in share.begun.items():
+        for number, files in task.begun.items():
             unpack(files, jobs[number].folder)
 
-        def done(number: int, result: RunResult) -> None:
+        def on_result(number: int, result: RunResult) -> None:
             folder = jobs[number].folder
             # Messages must name the run's final folder, not the temporary one.
-            error = result.error.replace(str(folder), str(share.jobs[number].folder))
-            found[number] = FinishedRun(result.status, result.exit_code, error, pack_folder(folder))
+            error = result.error.replace(str(folder), str(task.jobs[number].folder))
+            finished[number] = FinishedRun(result.status, result.exit_code, error, pack_folder(folder))
 
         try:
             with (
-                using_transferred_files(place / "files", share.home),
+                using_transferred_files(workspace / "files", task.home),
                 signals.handling(),
-                SequentialRunner(signals) as batch,
+                SequentialRunner(signals) as runner,
             ):
-                run_together({number: batch.run_job(job) for number, job in jobs.items()}, done)
+                run_together({number: runner.run_job(job) for number, job in jobs.items()}, on_result)
         except Stopped:
-            for number in jobs.keys() - found.keys():
-                found[number] = FinishedRun("interrupted", 0, "", pack_folder(jobs[number].folder))
-    return found
+            for number in jobs.keys() - finished.keys():
+                finished[number] = FinishedRun("interrupted", 0, "", pack_folder(jobs[number].folder))
+    return finished

@@ -1,1 +1,1 @@
-"""Profile a few rounds of a run, and plot their phases."""
+"""Measure and plot how long each phase of a round takes, for `fedsim profile`."""

@@ -1,4 +1,4 @@
-"""Measure the time that the driver and each host spend in each phase of a round."""
+"""Measure the time that the main process (driver) and each worker process (host) spend in each phase of a round."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fedsim.scenario import Scenario
 from fedsim.system.signals import get_stop_signals
 
 PHASES = ("choose", "train", "reduce", "ship", "step", "record", "evaluate", "save", "idle")
-"""The phases of a round in display order. `MEANING` describes them."""
+"""The phases of a round in display order. `PHASE_DESCRIPTIONS` describes them."""
 MEANING = {
     "choose": "selecting clients and building their tasks",
     "train": "local training",
@@ -35,7 +35,7 @@ MEANING = {
 
 @dataclass(frozen=True)
 class RoundProfile:
-    """One round's wall time, and its split into phases for each actor (the driver and each host)."""
+    """The wall time of one round, and the seconds that each process spent in each phase of that round."""
 
     round: int
     wall_s: float
@@ -52,27 +52,27 @@ class Profile:
 
     @property
     def actors(self) -> list[str]:
-        """The driver, followed by the hosts. A serial run has a single actor."""
+        """The names of the profiled processes: the main process, then the workers. A serial run has only one."""
         return list(self.rounds[0].phases)
 
     @property
     def wall_s(self) -> float:
-        """Median seconds of a round."""
-        return median(one.wall_s for one in self.rounds)
+        """The median wall time of the profiled rounds, in seconds."""
+        return median(timing.wall_s for timing in self.rounds)
 
     @property
     def median_round(self) -> RoundProfile:
         """The round with the median duration. Of two middle rounds, it is the longer one."""
-        return sorted(self.rounds, key=lambda one: one.wall_s)[len(self.rounds) // 2]
+        return sorted(self.rounds, key=lambda timing: timing.wall_s)[len(self.rounds) // 2]
 
-    def compute_mean_seconds(self, actor: str, phase: str) -> float:
-        """Return an actor's mean seconds per round in a phase. Unlike medians, these add up to the mean round."""
-        return sum(one.phases.get(actor, {}).get(phase, 0.0) for one in self.rounds) / len(self.rounds)
+    def compute_mean_seconds(self, process: str, phase: str) -> float:
+        """Return the mean seconds per round that a process spent in a phase, such as training or evaluation."""
+        return sum(timing.phases.get(process, {}).get(phase, 0.0) for timing in self.rounds) / len(self.rounds)
 
 
 @dataclass
 class _PhaseTimes:
-    """The start time of each phase of one round, and the durations that the hosts reported."""
+    """The start time of each phase of one round, and the working and training times that the workers reported."""
 
     times: dict[str, float] = field(default_factory=dict)
     hosts: dict[str, float] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class _PhaseTimes:
 
 
 class Profiler(Sink):
-    """Records a session's phases, through the `at` callback, and its evaluation times, as a metrics sink."""
+    """Records when each phase of a round starts, and how long evaluations take, during a profiled run."""
 
     def __init__(self) -> None:
         self.session: RunSession | None = None
@@ -88,63 +88,69 @@ class Profiler(Sink):
         self.evaluations: dict[int, float] = {}
         self.end = 0.0
 
-    def at(self, point: str, round: int) -> None:
-        """Note the time at which a phase begins."""
+    def at(self, phase: str, round: int) -> None:
+        """Record the current time as the start of a phase of a round. The run calls this at every phase."""
         marks = self.marks.setdefault(round, _PhaseTimes())
-        marks.times[point] = perf_counter()
+        marks.times[phase] = perf_counter()
         loop = None if self.session is None else self.session.loop
-        if point == "record" and loop is not None:
+        if phase == "record" and loop is not None:
             completed = loop.completed
             assert completed is not None, "a round is recorded only after it has run"
             marks.hosts = dict(completed.host_seconds)
             replies = completed.outcome.replies if isinstance(loop, ServerLoop) else ()
             nodes = {reply.node: reply.seconds["train"] for reply in replies}
             for host, served in loop.grid.served.items():
-                whole = marks.hosts.get(host, 0.0)  # can be less than its nodes' time if another host shared their work
-                marks.trained[host] = min(whole, sum(nodes.get(node, 0.0) for node in set(served)) or whole)
+                host_seconds = marks.hosts.get(host, 0.0)  # Less than its nodes' time if another host helped.
+                marks.trained[host] = min(
+                    host_seconds, sum(nodes.get(node, 0.0) for node in set(served)) or host_seconds
+                )
 
     def write(self, events: Sequence[Event]) -> None:
-        """Note how long evaluations took."""
+        """Record the duration of each evaluation among the run's metric events."""
         self.evaluations |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
 
     def build_profile(self, serial: bool) -> list[RoundProfile]:
-        """Return the profile of every round except the warm-up round."""
+        """Return the time per phase of every round except the first, which is a warm-up."""
         numbers = sorted(self.marks)
         # A round ends when the next one starts, so that no time is unaccounted for.
         ends = [self.marks[number].times["choose"] for number in numbers[1:]] + [self.end]
-        found = [
+        profiles = [
             _split_into_phases(
                 number, self.marks[number], end, self.evaluations.get(number, 0.0) if serial else 0.0, serial
             )
             for number, end in zip(numbers, ends, strict=True)
         ]
-        return found[1:] or found
+        return profiles[1:] or profiles
 
 
 def _split_into_phases(round: int, marks: _PhaseTimes, end: float, evaluated: float, serial: bool) -> RoundProfile:
-    """Split one round into phases. A serial run has one actor; otherwise, driver and hosts wait for each other."""
-    at = marks.times
-    wall = end - at["choose"]
+    """Compute from a round's timestamps how long each process spent in each phase, including time spent waiting."""
+    starts = marks.times
+    wall = end - starts["choose"]
     slowest = max(marks.hosts.values(), default=0.0)
     shared = {
-        "choose": at["send"] - at["choose"],
-        "ship": max(0.0, at["step"] - at["send"] - slowest),
-        "step": at["record"] - at["step"],
-        "record": at["save"] - at["record"] - evaluated,  # in one process, `record` evaluates as well
+        "choose": starts["send"] - starts["choose"],
+        "ship": max(0.0, starts["step"] - starts["send"] - slowest),
+        "step": starts["record"] - starts["step"],
+        "record": starts["save"] - starts["record"] - evaluated,  # In a serial run, this phase includes evaluation.
         "evaluate": evaluated,
-        "save": end - at["save"],
+        "save": end - starts["save"],
     }
     hosts = {
         host: {"train": marks.trained.get(host, seconds), "reduce": seconds - marks.trained.get(host, seconds)}
         for host, seconds in marks.hosts.items()
     }
     if serial:
-        own = hosts.get("serial", {})
-        return RoundProfile(round, wall, {"this process": {**shared, **own}})
-    actors: dict[str, dict[str, float]] = {"driver": {**shared, "idle": wall - sum(shared.values())}}
-    for host, own in hosts.items():
-        actors[host] = {**own, "ship": shared["ship"], "idle": wall - sum(own.values()) - shared["ship"]}
-    return RoundProfile(round, wall, actors)
+        host_phases = hosts.get("serial", {})
+        return RoundProfile(round, wall, {"this process": {**shared, **host_phases}})
+    processes: dict[str, dict[str, float]] = {"driver": {**shared, "idle": wall - sum(shared.values())}}
+    for host, host_phases in hosts.items():
+        processes[host] = {
+            **host_phases,
+            "ship": shared["ship"],
+            "idle": wall - sum(host_phases.values()) - shared["ship"],
+        }
+    return RoundProfile(round, wall, processes)
 
 
 def profile_run(scenario: Scenario, folder: Path) -> Profile:

@@ -1,8 +1,7 @@
 """Hyperparameter search: Optuna proposes batches of trials from the results of earlier batches.
 
 The search stores nothing but its runs. A batch depends only on the seed, its index and the earlier results, so
-repeating
-a search proposes the same trials and reuses their runs.
+repeating a search proposes the same trials and reuses their runs.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ Trials = Generator[list[Proposed], Sequence[RunResult], None]
 
 @dataclass(frozen=True)
 class TrialScore:
-    """A trial's score, averaged over its runs.
+    """The result of one trial of a hyperparameter search, averaged over the trial's seeds.
 
     Attributes
     ----------
@@ -61,7 +60,7 @@ class TrialScore:
 
 @dataclass
 class TrialScorer:
-    """Scores trials by a metric, and keeps the curves of finished trials for pruning."""
+    """Scores the trials of a hyperparameter search, and keeps the learning curves of finished trials for pruning."""
 
     metric: str | None
     finished: list[Mapping[int, float]] = field(default_factory=list)
@@ -75,17 +74,24 @@ class TrialScorer:
     @property
     def best_trial(self) -> int | None:
         """The number of the best finished trial. Ties go to the earliest."""
-        ended = {number: one.value for number, one in self.trials.items() if one.value is not None and one.curve}
-        order = sorted(ended, key=lambda number: (-ended[number] if self.higher_is_better else ended[number], number))
+        values = {
+            number: score.value for number, score in self.trials.items() if score.value is not None and score.curve
+        }
+        order = sorted(
+            values, key=lambda number: (-values[number] if self.higher_is_better else values[number], number)
+        )
         return order[0] if order else None
 
     def compute_pruning_thresholds(self, last: int) -> tuple[tuple[int, float], ...]:
-        """Return the pruning thresholds: the finished trials' median at each round except the early ones and `last`."""
+        """Return (round, value) pairs for median pruning: a trial stops if it is worse than that value in that round.
+
+        The values are the medians of the finished trials. Early rounds and the final round `last` have no threshold.
+        """
         if len(self.finished) < MIN_FINISHED:
             return ()
         shared = set.intersection(*(set(curve) for curve in self.finished))
-        at = [round for round in sorted(shared) if WARMUP_FRACTION * last <= round < last]
-        return tuple((round, median(curve[round] for curve in self.finished)) for round in at)
+        rounds = [round for round in sorted(shared) if WARMUP_FRACTION * last <= round < last]
+        return tuple((round, median(curve[round] for curve in self.finished)) for round in rounds)
 
     def score(self, runs: Sequence[RunResult], stop: Stop | None) -> TrialScore:
         """Score a trial from its runs. A diverged run makes it the worst trial, and a failed run leaves it unscored.
@@ -102,10 +108,12 @@ class TrialScorer:
             self.metric = runs[0].personal_metric or next(iter(runs[0].headlines), HEADLINES[0])
         curves = [self._read_curve(run) for run in runs]
         curve = {
-            round: fmean(one[round] for one in curves) for round in curves[0] if all(round in one for one in curves)
+            round: fmean(run_curve[round] for run_curve in curves)
+            for round in curves[0]
+            if all(round in run_curve for run_curve in curves)
         }
         thresholds = dict(stop.worse_than or ()) if stop is not None else {}
-        ends = [(max(one), one[max(one)]) for one in curves]
+        ends = [(max(run_curve), run_curve[max(run_curve)]) for run_curve in curves]
         # A run that stopped below a pruning threshold was pruned.
         if any(
             end in thresholds and (value < thresholds[end] if self.higher_is_better else value > thresholds[end])
@@ -121,18 +129,18 @@ class TrialScorer:
     def _read_curve(self, run: RunResult) -> dict[int, float]:
         frame = read_rounds_csv(run.folder)
         if self.metric in frame:
-            seen = frame[["round", self.metric]].dropna()
-        else:  # a tagged metric has no column in rounds.csv
+            points = frame[["round", self.metric]].dropna()
+        else:  # A metric with a suffix, such as probe_variance.fedvarp, has no column in rounds.csv.
             rows = load_run(run.folder)
-            seen = rows[rows["metric"] == self.metric][["round", "value"]]
-        if seen.empty:
-            known = ", ".join(name for name in run.final if name != "round")
-            raise ScenarioError(f"sweep.metric: {self.metric} was not measured in {run.folder}; choose from {known}")
-        return dict(zip(*(seen[name].tolist() for name in seen), strict=True))
+            points = rows[rows["metric"] == self.metric][["round", "value"]]
+        if points.empty:
+            choices = ", ".join(name for name in run.final if name != "round")
+            raise ScenarioError(f"sweep.metric: {self.metric} was not measured in {run.folder}; choose from {choices}")
+        return dict(zip(*(points[name].tolist() for name in points), strict=True))
 
 
 def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScorer) -> Trials:
-    """Yield each batch of runs, and receive their results through `send`.
+    """Yield the runs of a hyperparameter search batch by batch. The caller returns each batch's results with `send`.
 
     Values that are proposed again are not run again.
 
@@ -140,41 +148,41 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
     ------
     ScenarioError : Optuna is not installed, or the runs do not report the metric.
     """
-    study, how = _create_study(), search.how
-    bare = override(scenario, [("sweep", None), ("compare", None)])
-    own = without_target(bare.stop)
-    axes, known = _build_search_space(bare, search), dict[str, TrialScore]()
-    for first in range(0, how.trials, how.batch):
-        # Optuna takes seeds of 32 bits
-        study.sampler = _create_sampler(how.search, digest(scenario.seed, "search", first) % 2**32)
-        asked = [study.ask(axes) for _ in range(min(how.batch, how.trials - first))]
-        drawn = [_suggest_values(one, search) for one in asked]
+    study, options = _create_study(), search.how
+    base = override(scenario, [("sweep", None), ("compare", None)])
+    own_stop = without_target(base.stop)
+    axes, scores = _build_search_space(base, search), dict[str, TrialScore]()
+    for first in range(0, options.trials, options.batch):
+        # Optuna needs a 32-bit seed.
+        study.sampler = _create_sampler(options.search, digest(scenario.seed, "search", first) % 2**32)
+        proposals = [study.ask(axes) for _ in range(min(options.batch, options.trials - first))]
+        suggested = [_suggest_values(proposal, search) for proposal in proposals]
         new: dict[str, tuple[int, dict[str, Any]]] = {}
-        for one, values in zip(asked, drawn, strict=True):
-            if repr(values) not in known:
-                new.setdefault(repr(values), (one.number, values))
+        for proposal, values in zip(proposals, suggested, strict=True):
+            if repr(values) not in scores:
+                new.setdefault(repr(values), (proposal.number, values))
         # With several seeds, the score is a mean that no single run knows, so pruning is off.
-        alone = search.seeds is None or len(search.seeds) == 1
-        stop = _add_pruning(own, scorer, bare.rounds) if how.prune and alone else own
-        runs = [_trial_runs(bare, number, values, search.seeds, stop) for number, values in new.values()]
-        if first == 0 and how.metric is not None:
-            require_metric("sweep.metric", how.metric, (one for trial in runs for _, one in trial))
-        ended = (yield [run for trial in runs for run in trial]) if runs else []
-        for place, key in enumerate(new):
-            width = len(runs[place])
-            known[key] = scorer.score(ended[place * width : (place + 1) * width], stop)
-            scorer.trials[new[key][0]] = known[key]
-        for one, values in zip(asked, drawn, strict=True):
-            _report_trial(study, one, known[repr(values)], 1 if scorer.higher_is_better else -1)
+        has_one_seed = search.seeds is None or len(search.seeds) == 1
+        stop = _add_pruning(own_stop, scorer, base.rounds) if options.prune and has_one_seed else own_stop
+        runs = [_build_trial_runs(base, number, values, search.seeds, stop) for number, values in new.values()]
+        if first == 0 and options.metric is not None:
+            require_metric("sweep.metric", options.metric, (run for trial in runs for _, run in trial))
+        results = (yield [run for trial in runs for run in trial]) if runs else []
+        for index, key in enumerate(new):
+            width = len(runs[index])
+            scores[key] = scorer.score(results[index * width : (index + 1) * width], stop)
+            scorer.trials[new[key][0]] = scores[key]
+        for proposal, values in zip(proposals, suggested, strict=True):
+            _report_trial(study, proposal, scores[repr(values)], 1 if scorer.higher_is_better else -1)
 
 
 def _create_study() -> optuna.Study:
     try:
         import optuna
     except ImportError as error:
-        raise ScenarioError("sweep.search: needs the package optuna: pip install optuna") from error
+        raise ScenarioError("sweep.search: Optuna is not installed; run `pip install optuna`") from error
     optuna.logging.set_verbosity(optuna.logging.WARNING)
-    # values are negated if lower is better, which is known only after the first runs
+    # Values are negated if lower is better, which is known only after the first runs.
     return optuna.create_study(direction="maximize")
 
 
@@ -185,24 +193,24 @@ def _create_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
     return RandomSampler(seed=seed) if kind == "random" else TPESampler(seed=seed, constant_liar=True)
 
 
-def _build_search_space(bare: Scenario, search: ParsedSearch) -> dict[str, BaseDistribution]:
+def _build_search_space(base: Scenario, search: ParsedSearch) -> dict[str, BaseDistribution]:
     """Return Optuna's search space. For a list, Optuna samples an index, because the values can have any type."""
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
-    found: dict[str, BaseDistribution] = {}
+    space: dict[str, BaseDistribution] = {}
     for key, axis in search.axes.items():
         if not isinstance(axis, SearchRange):
-            found[key] = CategoricalDistribution(range(len(axis)))
-        elif _takes_whole_numbers(bare, key, axis):
-            found[key] = IntDistribution(ceil(axis.low), floor(axis.high), log=axis.log)
+            space[key] = CategoricalDistribution(range(len(axis)))
+        elif _takes_whole_numbers(base, key, axis):
+            space[key] = IntDistribution(ceil(axis.low), floor(axis.high), log=axis.log)
         else:
-            found[key] = FloatDistribution(axis.low, axis.high, log=axis.log)
-    return found
+            space[key] = FloatDistribution(axis.low, axis.high, log=axis.log)
+    return space
 
 
-def _takes_whole_numbers(bare: Scenario, key: str, axis: SearchRange) -> bool:
-    """Return whether a key accepts only integers, by testing a value between two integers in its range."""
-    return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(bare, key, axis.low + 0.5)
+def _takes_whole_numbers(base: Scenario, key: str, axis: SearchRange) -> bool:
+    """Return whether a scenario key accepts only integers, by testing a fractional value from its search range."""
+    return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(base, key, axis.low + 0.5)
 
 
 def _suggest_values(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]:
@@ -212,34 +220,34 @@ def _suggest_values(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]
     }
 
 
-def _trial_runs(
-    bare: Scenario, number: int, values: Mapping[str, Any], seeds: Sequence[int] | None, stop: Stop | None
+def _build_trial_runs(
+    base: Scenario, number: int, values: Mapping[str, Any], seeds: Sequence[int] | None, stop: Stop | None
 ) -> list[Proposed]:
-    """Return the runs of a trial, one for each seed."""
-    chosen = replace(override(bare, [*values.items()]), name=f"{bare.name}: {format_settings(values)}"[:200], stop=stop)
+    """Return the hyperparameter values and the scenario for each seed of one search trial."""
+    chosen = replace(override(base, [*values.items()]), name=f"{base.name}: {format_settings(values)}"[:200], stop=stop)
     if seeds is None:
         return [({"trial": number, **values}, chosen)]
     return [({"trial": number, **values, "seed": seed}, replace(chosen, seed=seed)) for seed in seeds]
 
 
-def _add_pruning(own: Stop | None, scorer: TrialScorer, last: int) -> Stop | None:
+def _add_pruning(stop: Stop | None, scorer: TrialScorer, last: int) -> Stop | None:
     """Add the pruning thresholds to the scenario's stopping conditions, unless those use a different metric."""
     thresholds = scorer.compute_pruning_thresholds(last)
-    if not thresholds or (own is not None and own.metric not in (None, scorer.metric)):
-        return own
-    own, stricter = own or Stop(), max if scorer.higher_is_better else min
-    limits = (*(own.worse_than or ()), *thresholds)
+    if not thresholds or (stop is not None and stop.metric not in (None, scorer.metric)):
+        return stop
+    stop, stricter = stop or Stop(), max if scorer.higher_is_better else min
+    limits = (*(stop.worse_than or ()), *thresholds)
     joined = {at: stricter(value for round, value in limits if round == at) for at, _ in limits}
-    return replace(own, metric=scorer.metric, worse_than=tuple(joined.items()))
+    return replace(stop, metric=scorer.metric, worse_than=tuple(joined.items()))
 
 
-def _report_trial(study: optuna.Study, trial: optuna.Trial, found: TrialScore, sign: int) -> None:
+def _report_trial(study: optuna.Study, trial: optuna.Trial, score: TrialScore, sign: int) -> None:
     """Report a trial's result to Optuna, multiplied by `sign` so that higher is better."""
     from optuna.trial import TrialState
 
-    for round, value in found.curve.items():
+    for round, value in score.curve.items():
         trial.report(sign * value, round)
-    if found.value is not None:
-        study.tell(trial, sign * found.value if isfinite(found.value) else -inf)
+    if score.value is not None:
+        study.tell(trial, sign * score.value if isfinite(score.value) else -inf)
     else:
-        study.tell(trial, state=TrialState.PRUNED if found.curve else TrialState.FAIL)
+        study.tell(trial, state=TrialState.PRUNED if score.curve else TrialState.FAIL)

@@ -48,7 +48,7 @@ Axes = Mapping[str, tuple[Any, ...]]
 
 @dataclass(frozen=True)
 class Asked:
-    """A tuning request: the values to try for each dotted key, the number of seeds, and the metric (None: default)."""
+    """What to tune before a comparison: candidate values by dotted key, the number of seeds, and the metric."""
 
     axes: Axes
     seeds: int = 2
@@ -61,7 +61,7 @@ class Asked:
         seeds: SupportsIndex = 2,
         metric: str | None = None,
     ) -> Asked | None:
-        """Build a request from the tuning options of `compare`. Return None if there is nothing to tune.
+        """Parse the options `--tune`, `--tune-seeds` and `--tune-metric`. Return None if there is nothing to tune.
 
         >>> Asked.of(["client.lr=0.01,0.1", "strategy.beta=[0, 0.5]"]).axes
         {'client.lr': (0.01, 0.1), 'strategy.beta': (0, 0.5)}
@@ -77,48 +77,48 @@ class Asked:
         axes = (
             {key: _parse_values(key, given) for key, given in tune.items()}
             if isinstance(tune, Mapping)
-            else _read(tune)
+            else _parse_tune_options(tune)
         )
         count = index(seeds)
         if count < 1:
             raise ScenarioError(f"--tune-seeds: must be at least 1, got {count}")
-        if metric is not None and (why := check_rankable(metric)) is not None:
-            raise ScenarioError(f"--tune-metric: {why}")
+        if metric is not None and (problem := check_rankable(metric)) is not None:
+            raise ScenarioError(f"--tune-metric: {problem}")
         return cls(axes, count, metric)
 
 
-def _read(options: Sequence[str]) -> Axes:
-    """Read `--tune KEY=VALUE,...`; values are YAML."""
-    found: dict[str, tuple[Any, ...]] = {}
+def _parse_tune_options(options: Sequence[str]) -> Axes:
+    """Parse `--tune KEY=VALUE,...` options into the candidate values by key. The values are YAML."""
+    candidates: dict[str, tuple[Any, ...]] = {}
     for option in options:
         key, equals, text = (part.strip() for part in option.partition("="))
         if not equals or not key or not text:
             raise ScenarioError(
                 f"--tune: write KEY=VALUE,..., for instance client.lr=0.01,0.1; got {format_value(option)}"
             )
-        if key in found:
+        if key in candidates:
             raise ScenarioError(f"--tune: {key} is listed twice; give all its values in one option")
-        read = plain_text(f"[{text}]")
-        if not isinstance(read, list):
-            raise ScenarioError(f"--tune {option}: the values cannot be read; write them as in a scenario")
-        found[key] = _parse_values(key, read[0] if len(read) == 1 and isinstance(read[0], list) else read)
-    return found
+        values = plain_text(f"[{text}]")
+        if not isinstance(values, list):
+            raise ScenarioError(f"--tune {option}: the values are not valid YAML; write a list such as KEY=0.1,0.5")
+        candidates[key] = _parse_values(key, values[0] if len(values) == 1 and isinstance(values[0], list) else values)
+    return candidates
 
 
 def _parse_values(key: str, given: Any) -> tuple[Any, ...]:
     listed = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
-    values = [as_plain(one, key) for one in listed]
+    values = [as_plain(value, key) for value in listed]
     if not values:
         raise ScenarioError(f"--tune {key}: give at least one value")
-    twice = next((one for place, one in enumerate(values) if one in values[:place]), None)
-    if twice is not None:
-        raise ScenarioError(f"--tune {key}: {format_value(twice)} is listed twice; remove the duplicate")
+    duplicate = next((value for index, value in enumerate(values) if value in values[:index]), None)
+    if duplicate is not None:
+        raise ScenarioError(f"--tune {key}: {format_value(duplicate)} is listed twice; remove the duplicate")
     return tuple(values)
 
 
 @dataclass(frozen=True)
 class TuningPoint:
-    """One method with one combination of values. `tried` is the scenario for tuning, `compared` for the comparison."""
+    """One method with one combination of hyperparameters, as a scenario for tuning and one for the comparison."""
 
     label: str
     values: Mapping[str, Any]
@@ -128,7 +128,7 @@ class TuningPoint:
 
 @dataclass(frozen=True)
 class TuningGrid:
-    """The tuning grid of all methods. `kept` gives the reason for each (label, key) that is not tuned."""
+    """All combinations of hyperparameters to try for each compared method, and why some keys are not tuned."""
 
     asked: Asked
     share: float | None
@@ -138,74 +138,74 @@ class TuningGrid:
 
     @property
     def plan(self) -> list[tuple[TuningPoint, PlannedRun]]:
-        """All tuning runs, ordered by seed."""
+        """The runs of the grid search, ordered by seed, each with its combination of hyperparameters."""
         return [
             (
-                cell,
+                point,
                 PlannedRun.from_scenario(
-                    f"{cell.label}-{format_settings(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)
+                    f"{point.label}-{format_settings(point.values)}-seed{seed}", replace(point.tried, seed=seed)
                 ),
             )
             for seed in self.seeds
-            for cell in self.cells
+            for point in self.cells
         ]
 
 
 def build_tuning_grid(
-    asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequence[str]], seeds: Sequence[int]
+    request: Asked, scenarios: Mapping[str, Scenario], explicit_keys: Mapping[str, Sequence[str]], seeds: Sequence[int]
 ) -> TuningGrid:
-    """Build the tuning grid for a comparison.
+    """Return all combinations of hyperparameters to try for each method of a comparison.
 
     Parameters
     ----------
-    asked : the keys and values to try.
-    ready : the scenario of each entry, by label.
-    said : the dotted keys that each entry sets explicitly. They are not tuned for that entry.
+    request : the keys and values to try.
+    scenarios : the scenario of each method, by label.
+    explicit_keys : the dotted keys that each method sets explicitly. They are not tuned for that method.
     seeds : the comparison's seeds, which tuning avoids.
 
     Raises
     ------
-    ScenarioError : no entry has a key, or some values are invalid. All problems are reported together.
+    ScenarioError : a key exists in none of the methods, or some values are invalid. All problems are reported together.
     """
-    kept: dict[tuple[str, str], str] = {}
-    for label, one in ready.items():
-        for key in asked.axes:
-            if _lacks_key(one, key):
-                kept[label, key] = "it has no such option"
-            elif any(_do_keys_overlap(key, own) for own in said[label]):
-                kept[label, key] = "the entry sets it explicitly"
-    _reject_unknown(asked.axes, ready, kept)
-    tuned = {label: [key for key in asked.axes if (label, key) not in kept] for label in ready}
-    count = asked.seeds * sum(prod(len(asked.axes[key]) for key in keys) for keys in tuned.values() if keys)
+    skip_reasons: dict[tuple[str, str], str] = {}
+    for label, scenario in scenarios.items():
+        for key in request.axes:
+            if _lacks_key(scenario, key):
+                skip_reasons[label, key] = "it has no such option"
+            elif any(_do_keys_overlap(key, explicit) for explicit in explicit_keys[label]):
+                skip_reasons[label, key] = "the entry sets it explicitly"
+    _reject_unknown(request.axes, scenarios, skip_reasons)
+    tuned = {label: [key for key in request.axes if (label, key) not in skip_reasons] for label in scenarios}
+    count = request.seeds * sum(prod(len(request.axes[key]) for key in keys) for keys in tuned.values() if keys)
     if count > MAX_RUNS:
         raise ScenarioError(f"--tune: needs {count:,} runs, but at most {MAX_RUNS:,} are allowed; list fewer values")
-    first = next(iter(ready.values()))
-    if any(one.validation != first.validation for one in ready.values()):
-        raise ScenarioError("--tune: all entries must use the same validation split; set `validation` only once")
-    exact = first.data.dataset == "quadratic"  # a quadratic has no examples to hold out
-    share = None if exact else first.validation or DEFAULT_VALIDATION
-    cells: list[TuningPoint] = []
+    first = next(iter(scenarios.values()))
+    if any(scenario.validation != first.validation for scenario in scenarios.values()):
+        raise ScenarioError("--tune: the variants differ in `validation`; set it once, for the whole scenario")
+    exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
+    validation = None if exact else first.validation or DEFAULT_VALIDATION
+    points: list[TuningPoint] = []
     problems: dict[Problem, None] = {}
     for label, keys in tuned.items():
-        for values in product(*(asked.axes[key] for key in keys)) if keys else ():
-            chosen = dict(zip(keys, values, strict=True))
+        for values in product(*(request.axes[key] for key in keys)) if keys else ():
+            settings = dict(zip(keys, values, strict=True))
             try:
-                cells.append(_build_cell(label, ready[label], chosen, share))
+                points.append(_build_point(label, scenarios[label], settings, validation))
             except ScenarioError as error:
-                where = f"--tune {format_settings(chosen)} ({label})"
+                where = f"--tune {format_settings(settings)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
     if problems:
         raise ScenarioError(list(problems))
     start = first.seed + SEED_STEP
-    fresh = (seed % 2**63 for seed in range(start, start + asked.seeds + len(seeds)) if seed % 2**63 not in seeds)
-    return TuningGrid(asked, share, tuple(islice(fresh, asked.seeds)), tuple(cells), kept)
+    fresh = (seed % 2**63 for seed in range(start, start + request.seeds + len(seeds)) if seed % 2**63 not in seeds)
+    return TuningGrid(request, validation, tuple(islice(fresh, request.seeds)), tuple(points), skip_reasons)
 
 
-def _build_cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> TuningPoint:
-    chosen = override(whole, [*values.items(), ("validation", None)])
-    tried = override(whole, [*values.items(), ("validation", share), ("probe", None)])  # a probe would only take time
-    name = f"{whole.name}, {format_settings(values)}"[:200]
-    return TuningPoint(label, values, replace(tried, name=name, stop=without_target(tried.stop)), chosen)
+def _build_point(label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None) -> TuningPoint:
+    compared = override(scenario, [*values.items(), ("validation", None)])
+    tried = override(scenario, [*values.items(), ("validation", validation), ("probe", None)])  # Tuning needs no probe.
+    name = f"{scenario.name}, {format_settings(values)}"[:200]
+    return TuningPoint(label, values, replace(tried, name=name, stop=without_target(tried.stop)), compared)
 
 
 def _do_keys_overlap(first: str, second: str) -> bool:
@@ -227,24 +227,24 @@ def _lacks_key(config: Any, key: str) -> bool:
     return False
 
 
-def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tuple[str, str], str]) -> None:
+def _reject_unknown(axes: Axes, scenarios: Mapping[str, Scenario], skip_reasons: Mapping[tuple[str, str], str]) -> None:
     """Raise ScenarioError for keys that cannot be tuned for any method."""
-    wrong = []
+    problems = []
     for key in axes:
         section, _, last = key.rpartition(".")
         if key.split(".")[0] not in SECTIONS or not section:
-            near = did_you_mean(key.split(".")[0], SECTIONS)
-            wrong.append(f"--tune {key}: only keys under {', '.join(SECTIONS)} can be tuned{near}")
-        elif all((label, key) in kept for label in ready):
-            lacking = [_lacks_key(one, key) for one in ready.values()]
+            hint = did_you_mean(key.split(".")[0], SECTIONS)
+            problems.append(f"--tune {key}: only keys under {', '.join(SECTIONS)} can be tuned{hint}")
+        elif all((label, key) in skip_reasons for label in scenarios):
+            lacking = [_lacks_key(scenario, key) for scenario in scenarios.values()]
             if all(lacking):
-                holders = (_get_dotted(one, section) for one in ready.values())
-                known = {name for held in holders if is_dataclass(held) for name in get_config_keys(type(held))}
-                wrong.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
+                holders = (_get_dotted(scenario, section) for scenario in scenarios.values())
+                known = {name for config in holders if is_dataclass(config) for name in get_config_keys(type(config))}
+                problems.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
             else:
-                wrong.append(f"--tune {key}: every entry with this option sets it explicitly; remove it there")
-    if wrong:
-        raise ScenarioError("\n".join(wrong))
+                problems.append(f"--tune {key}: every strategy with this option sets it explicitly; remove it there")
+    if problems:
+        raise ScenarioError("\n".join(problems))
 
 
 def _get_dotted(config: Any, key: str) -> Any:
@@ -254,7 +254,7 @@ def _get_dotted(config: Any, key: str) -> Any:
 
 
 def run_grid(
-    found: TuningGrid,
+    grid: TuningGrid,
     parent: Path,
     *,
     last: int,
@@ -265,43 +265,43 @@ def run_grid(
     tell: Callable[[ComparedRun], None] | None,
     say: Callable[[str], None] | None,
 ) -> tuple[Tuning, dict[str, Scenario]]:
-    """Run a tuning grid inside the comparison's folder. Return the results and the best scenario for each label.
+    """Run the grid search that precedes a comparison. Return its results and the best scenario for each method.
 
-    Runs that already finished there are reused.
+    The runs go into a subfolder of `parent`. Runs that already finished there are reused.
 
     Raises
     ------
     TuningError : a run failed for a reason other than divergence.
     Stopped : the study was interrupted. All runs have been saved.
     """
-    plan = found.plan
-    runs = [one for _, one in plan]
-    ended, jobs = split_finished_runs(parent / FOLDER, runs, overwrite=overwrite)
+    plan = grid.plan
+    runs = [item for _, item in plan]
+    results, jobs = split_finished_runs(parent / FOLDER, runs, overwrite=overwrite)
 
-    def done(place: int, outcome: RunResult) -> None:
-        ended[place] = outcome
+    def record(index: int, outcome: RunResult) -> None:
+        results[index] = outcome
         if tell is not None:
-            cell = plan[place][0]
-            tell(ComparedRun(f"{cell.label}, {format_settings(cell.values)}", runs[place].scenario.seed, outcome))
+            point = plan[index][0]
+            tell(ComparedRun(f"{point.label}, {format_settings(point.values)}", runs[index].scenario.seed, outcome))
 
     if say is not None:
-        again = f", {len(ended)} of them finished before" if ended else ""
-        say(f"tuning {', '.join(found.asked.axes)}: {len(runs)} runs{again}")
-    run_all(jobs, parallel, lanes=lanes, signals=signals, done=done, here=True, say=say)
-    outcomes = [ended[place] for place in range(len(plan))]
+        reused_note = f", {len(results)} of them finished before" if results else ""
+        say(f"tuning {', '.join(grid.asked.axes)}: {len(runs)} runs{reused_note}")
+    run_all(jobs, parallel, lanes=lanes, signals=signals, done=record, here=True, say=say)
+    outcomes = [results[index] for index in range(len(plan))]
     _raise_on_failures(plan, outcomes)
-    metric = found.asked.metric or _default_metric(outcomes)
-    ends = [_final_values(outcome, metric, last) for outcome in outcomes]
-    values = [float(np.mean(end)) if end else nan for end in ends]
-    averaged = min((len(end) for end in ends if end), default=last)
-    width = len(found.cells)
+    metric = grid.asked.metric or _choose_default_metric(outcomes)
+    final_values = [_read_final_values(outcome, metric, last) for outcome in outcomes]
+    values = [float(np.mean(run_values)) if run_values else nan for run_values in final_values]
+    averaged = min((len(run_values) for run_values in final_values if run_values), default=last)
+    width = len(grid.cells)
     # Runs are ordered by seed, so those of one cell are `width` apart.
     tried = tuple(
-        TuningResult(cell.label, cell.values, tuple(values[place::width])) for place, cell in enumerate(found.cells)
+        TuningResult(point.label, point.values, tuple(values[index::width])) for index, point in enumerate(grid.cells)
     )
-    result = Tuning(metric, found.share, found.asked.axes, found.seeds, tried, found.kept, last, averaged)
+    result = Tuning(metric, grid.share, grid.asked.axes, grid.seeds, tried, grid.kept, last, averaged)
     best = {
-        label: next(cell.compared for cell, one in zip(found.cells, tried, strict=True) if one is picked)
+        label: next(point.compared for point, item in zip(grid.cells, tried, strict=True) if item is picked)
         for label, picked in result.best_by_method.items()
     }
     if say is not None:
@@ -311,33 +311,35 @@ def run_grid(
 
 
 def _raise_on_failures(plan: Sequence[tuple[TuningPoint, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
-    """Raise TuningError if a run failed, because its cell has no score. Divergence counts as a valid result."""
-    failed = [(cell, one, end) for (cell, one), end in zip(plan, outcomes, strict=True) if end.status == "failed"]
+    """Raise TuningError if a tuning run failed, which leaves its settings unscored. Divergence is a valid result."""
+    failed = [
+        (point, run, result) for (point, run), result in zip(plan, outcomes, strict=True) if result.status == "failed"
+    ]
     if failed:
         lines = (
-            f"tuning {cell.label}, {format_settings(cell.values)}, seed {one.scenario.seed}: {end.error}"
-            for cell, one, end in failed
+            f"tuning {point.label}, {format_settings(point.values)}, seed {run.scenario.seed}: {result.error}"
+            for point, run, result in failed
         )
-        raise TuningError("\n".join(dict.fromkeys(lines)), max(end.exit_code for _, _, end in failed))
+        raise TuningError("\n".join(dict.fromkeys(lines)), max(result.exit_code for _, _, result in failed))
 
 
 class TuningError(FedsimError):
-    """Some tuning runs failed. The exit code is the highest of their exit codes."""
+    """Raised when some runs of hyperparameter tuning failed. Its exit code is the highest of theirs."""
 
     def __init__(self, text: str, exit_code: int) -> None:
         super().__init__(text)
         self.exit_code = exit_code
 
 
-def _default_metric(outcomes: Sequence[RunResult]) -> str:
-    """Return the default tuning metric: that of the personal models, or else the run's first main metric."""
+def _choose_default_metric(outcomes: Sequence[RunResult]) -> str:
+    """Return the metric to tune for by default: that of the personal models if any, or else accuracy or loss."""
     if personal := next(filter(None, (outcome.personal_metric for outcome in outcomes)), None):
         return personal
     reported = {name for outcome in outcomes for name in outcome.final}
     return next((name for name in HEADLINES if name in reported), HEADLINES[0])
 
 
-def _final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
+def _read_final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
     """Return a metric's values at a run's `last` evaluations, or an empty list if the run did not finish."""
     if outcome.exit_code:
         return []
@@ -346,5 +348,5 @@ def _final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
         return [float(outcome.final[metric])]
     rows = load_run(outcome.folder)
     # Round 0 evaluates the untrained model, which does not depend on the tuned values.
-    seen = rows[(rows["metric"] == metric) & (rows["round"] > 0)].sort_values("round")["value"]
-    return [float(value) for value in seen.tail(last)]
+    values = rows[(rows["metric"] == metric) & (rows["round"] > 0)].sort_values("round")["value"]
+    return [float(value) for value in values.tail(last)]
