@@ -76,5 +76,5 @@ def test_no_text_advises_to_install_a_strangers_package() -> None:
     told = subprocess.run(
         ["git", "grep", "-nE", r"pip install '?\"?fedsim(\[|['\" ]|$)"], cwd=ROOT, capture_output=True
     )
-    hits = [line for line in told.stdout.decode().splitlines() if not line.startswith("tests/cli/test_names.py")]
+    hits = [line for line in told.stdout.decode().splitlines() if not line.startswith("tests/cli/test_package_names.py")]
     assert not hits
