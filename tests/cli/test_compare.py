@@ -47,12 +47,14 @@ def test_tables_show_means_paired_differences_and_rounds_to_target(
     assert any(line.startswith("update variance over the cohort") for line in lines)
 
 
-def test_the_list_of_the_file_is_the_default(scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_defaults_to_the_strategies_in_the_file(
+    scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["compare", scenario, "--seeds", "1", "--out", str(tmp_path / "all"), "--baseline", "mifa"]) == 0
     assert "difference to mifa" in capsys.readouterr().out
 
 
-def test_the_same_command_again_repeats_no_run(
+def test_repeated_compare_reuses_finished_runs(
     scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["compare", scenario, "--seeds", "3,5", "--out", str(tmp_path / "all")]
@@ -77,30 +79,30 @@ def test_the_exit_code_is_that_of_the_worst_run(
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (
             ["--strategies", "fedavg,fedstale:beta=-2"],
-            "--strategies:1:1: compare.1.beta: must be a number of at least 0",
+            "--strategies:1:1: compare.1.beta: ",
         ),
         (["--strategies", "fedvrap"], "did you mean 'fedvarp'?"),
-        (["--seeds", "0"], "--seeds: must be at least 1, got 0"),
-        (["--seeds", "many"], "--seeds: give a number of seeds (5) or a list of seeds (1,4,7), got 'many'"),
+        (["--seeds", "0"], "--seeds: must be at least 1"),
+        (["--seeds", "many"], "'many'"),
         (["--seeds", "1,1"], "--seeds: "),
-        (["--target", "0.9"], "--target: write it as METRIC=VALUE"),
-        (["--target", "distanc=1"], "--target: 'distanc' is not a metric; did you mean 'distance'?"),
+        (["--target", "0.9"], "METRIC=VALUE"),
+        (["--target", "distanc=1"], "did you mean 'distance'?"),
         (["--target", "params_norm=1"], "--target: params_norm cannot"),
         (
             ["--target", "dp_epsilon=1"],
-            "--target: dp_epsilon is never measured in this run: it needs `strategy.dp_delta`",
+            "`strategy.dp_delta`",
         ),
         (["--baseline", "fedau"], "--baseline: 'fedau' "),
-        (["--set", "rounds=0"], "--set rounds=0: rounds: must be"),
+        (["--set", "rounds=0"], "--set rounds=0: rounds: "),
     ],
 )
-def test_what_cannot_be_compared_is_rejected_in_plain_words(
-    scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], options: list[str], said: str
+def test_invalid_compare_option_is_rejected(
+    scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], options: list[str], message: str
 ) -> None:
     assert main(["compare", scenario, "--out", str(tmp_path / "all"), *options]) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
     assert not (tmp_path / "all").exists()

@@ -12,8 +12,8 @@ from fedsim.cli import COMMANDS, main
 from fedsim.cli.completion import SHELLS
 
 
-def words(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> list[str]:
-    """Return what bash is offered at the end of a line."""
+def complete(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> list[str]:
+    """Return the completions that fedsim offers to bash at the end of a command line."""
     monkeypatch.setenv("_FEDSIM_COMPLETE", "complete_bash")
     monkeypatch.setenv("COMP_WORDS", line)
     monkeypatch.setenv("COMP_CWORD", str(len(line.split(" ")) - 1))
@@ -22,15 +22,15 @@ def words(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
 
 
 def test_every_command_is_offered(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    assert words("fedsim ", monkeypatch, capsys) == list(COMMANDS)
+    assert complete("fedsim ", monkeypatch, capsys) == list(COMMANDS)
 
 
-def test_commands_and_options_that_begin_so_are_offered(
+def test_completion_offers_commands_and_options_with_the_prefix(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert words("fedsim rep", monkeypatch, capsys) == [name for name in COMMANDS if name.startswith("rep")]
-    assert words("fedsim --show", monkeypatch, capsys) == ["--show-completion"]
-    assert words("fedsim run --o", monkeypatch, capsys) == ["--out", "--overwrite"]
+    assert complete("fedsim rep", monkeypatch, capsys) == [name for name in COMMANDS if name.startswith("rep")]
+    assert complete("fedsim --show", monkeypatch, capsys) == ["--show-completion"]
+    assert complete("fedsim run --o", monkeypatch, capsys) == ["--out", "--overwrite"]
 
 
 @pytest.mark.parametrize("shell", SHELLS)
@@ -39,20 +39,20 @@ def test_the_script_of_a_shell_is_shown(shell: str, capsys: pytest.CaptureFixtur
     assert "_FEDSIM_COMPLETE" in capsys.readouterr().out
 
 
-def test_a_shell_that_is_not_known_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_shell_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--show-completion", "csh"]) == 2
     assert "'bash'" in capsys.readouterr().err
 
 
-def test_where_no_shell_can_be_reported_its_name_is_asked_for(
+def test_undetected_shell_asks_for_its_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from shellingham import ShellDetectionFailure
 
-    def lost() -> tuple[str, str]:
+    def fail_detection() -> tuple[str, str]:
         raise ShellDetectionFailure
 
-    monkeypatch.setattr("shellingham.detect_shell", lost)
+    monkeypatch.setattr("shellingham.detect_shell", fail_detection)
     assert main(["--install-completion"]) == 2
     assert "--install-completion bash" in capsys.readouterr().err
 
@@ -65,9 +65,11 @@ def test_installed_completion_completes_in_bash(tmp_path: Path, monkeypatch: pyt
     program = tmp_path / "fedsim"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m fedsim "$@"\n')
     program.chmod(0o755)
-    asked = f'. {script}; COMP_WORDS=(fedsim ver); COMP_CWORD=1; _fedsim_completion {program}; echo "${{COMPREPLY[@]}}"'
-    told = subprocess.run(["bash", "-c", asked], capture_output=True, text=True, timeout=60, check=False)
-    assert told.stdout.split() == ["verify"], told.stderr
+    command = (
+        f'. {script}; COMP_WORDS=(fedsim ver); COMP_CWORD=1; _fedsim_completion {program}; echo "${{COMPREPLY[@]}}"'
+    )
+    result = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=60, check=False)
+    assert result.stdout.split() == ["verify"], result.stderr
 
 
 def test_a_home_that_cannot_be_written_is_reported_in_one_line(

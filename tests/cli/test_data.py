@@ -25,7 +25,7 @@ def scenario(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_the_table_shows_sizes_labels_and_what_is_held_out(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_shows_examples_per_client_and_test_split(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
     data(scenario)
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "split: digits, 100 clients, dirichlet (alpha 0.1, min_examples 1), seed 1"
@@ -34,19 +34,19 @@ def test_the_table_shows_sizes_labels_and_what_is_held_out(scenario: str, capsys
     assert "features    1 x 8 x 8 float32" in lines
 
 
-def test_values_may_be_changed_on_the_command_line(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_set_option_overrides_the_scenario(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
     data(scenario, set=["data.partition={kind: iid}", "data.clients=10"])
     assert capsys.readouterr().out.startswith("split: digits, 10 clients, iid, seed 1\n")
 
 
-def test_the_picture_is_written_where_asked(scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plot_is_written_to_the_out_path(scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "split.png"
     data(scenario, out=out)
     assert out.read_bytes().startswith(b"\x89PNG")
     assert capsys.readouterr().out.endswith(f"picture: {out}\n")
 
 
-def test_data_made_on_demand_is_summarised(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_generated_data_is_summarized_from_a_sample(scenario: str, capsys: pytest.CaptureFixture[str]) -> None:
     data(scenario, set=["data={dataset: synthetic, clients: 300000, examples: 20}"])
     out = capsys.readouterr().out
     assert "6,000,000 in all" in out
@@ -67,12 +67,12 @@ def test_a_quadratic_has_no_picture(scenario: str, tmp_path: Path) -> None:
         data(scenario, set=options, out=tmp_path / "split.png")
 
 
-def test_a_picture_that_is_no_png_is_rejected_before_loading(scenario: str, tmp_path: Path) -> None:
+def test_out_path_that_is_not_png_is_rejected(scenario: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--out: .*\.png"):
         data(scenario, out=tmp_path / "split.svg")
 
 
-def test_a_table_says_which_columns_are_learnt_from(
+def test_table_dataset_lists_used_and_omitted_columns(
     scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "t.csv").write_text("size,town,y\n" + "\n".join(f"{k / 4},Graz,{k % 2}" for k in range(20)))

@@ -16,11 +16,11 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_installed_scenario_is_the_quickstart_s_byte_for_byte() -> None:
+def test_packaged_scenario_equals_the_quickstart_file() -> None:
     assert (files("fedsim.cli.run") / SCENARIO).read_bytes() == (ROOT / "scenarios" / "quickstart.yaml").read_bytes()
 
 
-def test_the_installed_scenario_is_named_as_data_of_the_package() -> None:
+def test_packaged_scenario_is_declared_as_package_data() -> None:
     import tomllib
 
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]

@@ -22,10 +22,10 @@ from fedsim.system.terminal import EscapingStream, as_written
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
-STEERING = "\x1b]0;owned\x07\x9b2J\u202e"
+CONTROL_CODES = "\x1b]0;owned\x07\x9b2J\u202e"
 
 
-def _store(folder: Path, name: str, wall_time: float = 1.0) -> str:
+def create_database(folder: Path, name: str, wall_time: float = 1.0) -> str:
     place = str(folder / "fedsim.db")
     with Store(place) as store:
         begun = RunStarted(run="a", name=name, strategy=name, seed=1, num_clients=1, rounds=1, wall_time=wall_time)
@@ -33,30 +33,32 @@ def _store(folder: Path, name: str, wall_time: float = 1.0) -> str:
     return place
 
 
-def test_a_name_cannot_steer_the_terminal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["runs", "--store", _store(tmp_path, STEERING)]) == 0
+def test_runs_command_escapes_control_characters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["runs", "--store", create_database(tmp_path, CONTROL_CODES)]) == 0
     shown = capsys.readouterr().out
-    assert not set(STEERING[:1] + "\x07\x9b\u202e") & set(shown)
+    assert not set(CONTROL_CODES[:1] + "\x07\x9b\u202e") & set(shown)
     assert "owned" in shown
 
 
-def test_an_error_cannot_steer_the_terminal(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["validate", str(tmp_path / f"{STEERING}.yaml")]) == 2
+def test_error_message_escapes_control_characters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["validate", str(tmp_path / f"{CONTROL_CODES}.yaml")]) == 2
     assert not set("\x1b\x07\x9b\u202e") & set(capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("wall_time", [1e300, -1e300, float("inf")])
-def test_a_run_of_no_calendar_is_listed(tmp_path: Path, capsys: pytest.CaptureFixture[str], wall_time: float) -> None:
-    assert main(["runs", "--store", _store(tmp_path, "toy", wall_time)]) == 0
+def test_run_with_an_invalid_timestamp_is_listed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], wall_time: float
+) -> None:
+    assert main(["runs", "--store", create_database(tmp_path, "toy", wall_time)]) == 0
     assert "toy" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("first", ["=", "+", "-", "@", "\t", "\r"])
-def test_a_name_is_no_formula_in_an_export_and_numbers_stay(tmp_path: Path, first: str) -> None:
+def test_export_escapes_formulas_and_keeps_numbers(tmp_path: Path, first: str) -> None:
     kept = f"'{first}cmd".replace("\r", " ")
     assert escape_formula(f"{first}cmd") == kept
     out = tmp_path / "out.csv"
-    assert main(["export", "a", "--out", str(out), "--store", _store(tmp_path, f"{first}cmd")]) == 0
+    assert main(["export", "a", "--out", str(out), "--store", create_database(tmp_path, f"{first}cmd")]) == 0
     row = pd.read_csv(out).iloc[0]
     assert (row["name"], row["strategy"], row["value"]) == (kept, kept, -0.5)
 
@@ -76,7 +78,7 @@ participation: {kind: bernoulli, probabilities: 0.5}
     ["validate", "plan", "data", "participation", "run --out out", "profile --rounds 2", "sweep --out out",
      "compare --strategies fedavg,mifa --seeds 2 --out out"],
 )  # fmt: skip
-def test_the_name_of_a_scenario_cannot_steer_the_terminal(
+def test_control_characters_in_a_scenario_name_are_escaped(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -90,7 +92,7 @@ def test_the_name_of_a_scenario_cannot_steer_the_terminal(
 
 
 @pytest.mark.parametrize("command", ["participation", "profile --rounds 2", "run --out out"])
-def test_the_name_of_a_scenario_is_shown_whole(
+def test_scenario_name_is_printed_in_full(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -100,7 +102,7 @@ def test_the_name_of_a_scenario_is_shown_whole(
     assert r"\x1b]0;owned\x07\x9b2J\u202e[red]: " in capsys.readouterr().out
 
 
-def test_no_text_of_a_sweep_is_a_formula(tmp_path: Path) -> None:
+def test_sweep_csv_escapes_formulas(tmp_path: Path) -> None:
     Path(tmp_path / "s.yaml").write_text(SCENARIO + 'sweep: {name: ["=1+1", "@cmd", plain], seed: [1]}\n')
     assert main(["sweep", str(tmp_path / "s.yaml"), "--out", str(tmp_path / "out"), "--quiet"]) == 0
     table = pd.read_csv(tmp_path / "out" / "sweep.csv")
@@ -108,7 +110,7 @@ def test_no_text_of_a_sweep_is_a_formula(tmp_path: Path) -> None:
     assert list(table["seed"]) == [1, 1, 1]
 
 
-def test_no_text_of_a_comparison_is_a_formula_and_numbers_stay(tmp_path: Path) -> None:
+def test_comparison_csv_escapes_formulas_and_keeps_numbers(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(SCENARIO)
     found = fedsim.compare(str(tmp_path / "s.yaml"), ["fedavg", "mifa"], seeds=2, out=tmp_path / "out")
     named = {"fedavg": "=cmd", "mifa": "+cmd"}
@@ -124,19 +126,19 @@ def test_no_text_of_a_comparison_is_a_formula_and_numbers_stay(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("command", ["data", pytest.param("plan", marks=pytest.mark.full)])
-def test_a_name_cannot_steer_a_terminal_of_another_encoding(command: str, tmp_path: Path) -> None:
+def test_control_characters_are_escaped_on_an_ascii_terminal(command: str, tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(SCENARIO, encoding="utf-8")
     environment = os.environ | {"PYTHONIOENCODING": "ascii"}
-    told = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "fedsim", command, "s.yaml"], cwd=tmp_path, env=environment, capture_output=True
     )
-    assert told.returncode == 0, told.stderr.decode()
-    assert told.stdout.isascii()
-    assert b"\x1b" not in told.stdout
-    assert b"owned" in told.stdout
+    assert result.returncode == 0, result.stderr.decode()
+    assert result.stdout.isascii()
+    assert b"\x1b" not in result.stdout
+    assert b"owned" in result.stdout
 
 
-def test_a_program_of_the_users_own_keeps_its_colours(capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_of_user_code_keeps_its_colors(capsys: pytest.CaptureFixture[str]) -> None:
     with redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))):
         sys.stdout.write("\x1b[92mours\n")
         with as_written():

@@ -32,7 +32,7 @@ def listed(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[str]:
         ("laws", participation.laws()),
     ],
 )
-def test_every_member_has_one_aligned_line_with_a_text(
+def test_each_component_has_one_aligned_line_with_a_description(
     word: str, members: dict[str, type], capsys: pytest.CaptureFixture[str]
 ) -> None:
     title, *lines = listed(capsys, word)
@@ -42,7 +42,7 @@ def test_every_member_has_one_aligned_line_with_a_text(
     assert all(line[column - 2 : column] == "  " and line[column] != " " for line in lines)
 
 
-def test_everything_is_listed_without_a_word(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_categories_are_listed_by_default(capsys: pytest.CaptureFixture[str]) -> None:
     lines = listed(capsys)
     titles = [line.split()[0] for line in lines if line and not line.startswith(" ")]
     assert titles == [
@@ -59,7 +59,7 @@ def test_on_a_terminal_of_80_columns_no_line_is_longer() -> None:
         assert " ".join(" ".join(lines).split()) == " ".join(" ".join(_format_table(members, None, {})).split())
 
 
-def test_an_unknown_word_is_rejected_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_category_is_rejected_with_the_choices(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "strategy"]) == 2
     err = capsys.readouterr().err
     assert "datasets" in err

@@ -17,9 +17,7 @@ from fedsim.core import CapacityError, DiskError, ScenarioError
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_of_the_table_exists_with_a_docstring_and_explains_itself(
-    name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_every_command_has_a_docstring_and_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     place, text = COMMANDS[name]
     module, function = place.split(":")
     assert getdoc(getattr(import_module(module), function))
@@ -43,7 +41,7 @@ def test_the_version_is_the_installed_one(capsys: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (["--wrong"], "--wrong"),
         (["validdate"], "did you mean 'validate'?"),
@@ -52,9 +50,11 @@ def test_the_version_is_the_installed_one(capsys: pytest.CaptureFixture[str]) ->
         (["list", "a", "b"], "unexpected extra argument"),
     ],
 )
-def test_wrong_usage_exits_2_and_says_why(arguments: list[str], told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_usage_exits_2_and_says_why(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(arguments) == 2
-    assert told in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_wrong_usage_exits_2_and_says_why(arguments: list[str], told: str, capsy
         (click.Abort(), 130, "interrupted\n"),
     ],
 )
-def test_stops_are_plain_lines_and_exit_codes(
+def test_errors_and_interrupts_print_one_line_and_set_the_exit_code(
     error: BaseException,
     code: int,
     text: str,
@@ -83,8 +83,8 @@ def test_stops_are_plain_lines_and_exit_codes(
 
 
 @pytest.mark.slow
-def test_a_reader_that_goes_away_is_no_error() -> None:
-    program = "import sys; from fedsim.cli import main; sys.exit(main(['schema']))"
+def test_closed_stdout_exits_141_without_a_message() -> None:
+    program = "import sys; from fedsim.cli import main; sys.exit(main(['list', 'laws']))"
     read, write = os.pipe()
     os.close(read)
     found = subprocess.run(
@@ -123,7 +123,7 @@ def test_a_name_that_is_too_long_is_rejected_before_anything_happens(
     assert [*tmp_path.iterdir()] == before
 
 
-def test_an_error_of_the_system_is_reported_with_its_file(
+def test_os_error_is_reported_with_its_file(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(*_: object) -> None:

@@ -28,19 +28,19 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize(
     "name", ["a: b", "no", "1e-3", '"quoted"', "# not a comment", "naïve 日本", "false-positive", "{"]
 )
-def test_any_name_survives(name: str) -> None:
+def test_special_characters_in_the_name_are_quoted(name: str) -> None:
     assert main(["new", name, "--out", "s.yaml"]) == 0
     assert load("s.yaml").name == name
 
 
-def test_the_first_line_names_a_schema_that_lies_beside_it() -> None:
+def test_first_line_points_to_the_schema_file() -> None:
     main(["new", "x"])
     first = Path("x.yaml").read_text().splitlines()[0]
     assert first == "# yaml-language-server: $schema=fedsim.schema.json"
     assert Path("fedsim.schema.json").read_text() == schema_text()
 
 
-def test_a_schema_that_is_there_already_is_used() -> None:
+def test_existing_schema_file_is_reused() -> None:
     Path("schema.json").write_text(schema_text())
     main(["new", "x"])
     assert Path("x.yaml").read_text().startswith("# yaml-language-server: $schema=schema.json\n")
@@ -56,7 +56,7 @@ def test_nothing_is_overwritten(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 201])
-def test_a_name_that_no_scenario_may_have_is_rejected(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_scenario_name_is_rejected(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", name, "--out", "s.yaml"]) == 2
     assert re.search(r"name: .*\b200\b", capsys.readouterr().err)
     assert not Path("s.yaml").exists()
@@ -67,7 +67,7 @@ def test_a_missing_folder_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert re.search(r"folder no\b", capsys.readouterr().err)
 
 
-def test_what_is_commented_out_is_valid_too() -> None:
+def test_commented_options_in_the_template_are_valid() -> None:
     """Each commented `key: value` of the template can be uncommented and still be a scenario."""
     text = TEMPLATE.replace("<name>", "x")
     optional = re.findall(r"^(?P<indent> *)# (?P<line>[a-z_]+: [^#\n]*?)(?:  +#.*)?$", text, flags=re.MULTILINE)
@@ -80,12 +80,12 @@ def test_what_is_commented_out_is_valid_too() -> None:
         load("s.yaml")
 
 
-def test_the_template_speaks_of_the_main_sections() -> None:
+def test_template_contains_the_main_sections() -> None:
     for key in ("name", "seed", "rounds", "data", "model", "client", "participation", "strategy", "evaluate", "engine"):
         assert key in get_config_keys(Scenario)
         assert re.search(rf"^{key}:", TEMPLATE, flags=re.MULTILINE)
 
 
-def test_a_name_with_its_ending_is_a_name(capsys: pytest.CaptureFixture[str]) -> None:
+def test_yaml_suffix_is_removed_from_the_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", "s.yaml"]) == 0
     assert load("s.yaml").name == "s"

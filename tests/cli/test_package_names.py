@@ -40,41 +40,44 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_users_own_folders_stay_importable_beside_fedsim(folder: Path) -> None:
+def test_user_packages_named_strategies_and_clients_stay_importable(folder: Path) -> None:
     code = "import fedsim.strategies, fedsim.clients, strategies.mine, clients.mine; print(strategies.mine.NAME)"
     done = python(folder, "-c", code)
     assert (done.returncode, done.stdout) == (0, "strategies\n"), done.stderr
 
 
-def test_a_users_own_folders_break_no_command(folder: Path) -> None:
+@pytest.mark.parametrize(
+    "command",
+    ["validate s.yaml", *(pytest.param(line, marks=pytest.mark.full) for line in ("run s.yaml -q --out run", "list"))],
+)
+def test_commands_work_next_to_user_packages_with_the_same_names(command: str, folder: Path) -> None:
     (folder / "s.yaml").write_text(SCENARIO.replace("KIND", "serial"))
-    for arguments in (["validate", "s.yaml"], ["run", "s.yaml", "--quiet", "--out", "run"], ["list"]):
-        done = python(folder, "-m", "fedsim", *arguments)
-        assert done.returncode == 0, done.stderr
+    done = python(folder, "-m", "fedsim", *command.split())
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_a_users_own_folders_break_no_host_on_ray(folder: Path) -> None:
+def test_ray_hosts_work_next_to_user_packages_with_the_same_names(folder: Path) -> None:
     (folder / "s.yaml").write_text(SCENARIO.replace("KIND", "ray, hosts: 1"))
     done = python(folder, "-m", "fedsim", "run", "s.yaml", "--quiet", "--out", "run")
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_other_missing_modules_are_reported_as_ever(tmp_path: Path) -> None:
+def test_import_hook_does_not_change_errors_for_other_modules(tmp_path: Path) -> None:
     done = python(tmp_path, "-c", "import fedsim, no_such_module")
     assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'no_such_module'"
 
 
-def test_the_distribution_has_a_name_of_its_own() -> None:
+def test_distribution_is_named_fedsim_lab() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["name"] == "fedsim-lab"
     assert metadata.version("fedsim-lab") == project["version"] == fedsim.__version__
 
 
-def test_no_text_advises_to_install_a_strangers_package() -> None:
-    told = subprocess.run(
+def test_no_file_says_to_install_the_unrelated_pypi_package() -> None:
+    matches = subprocess.run(
         ["git", "grep", "-nE", r"pip install '?\"?fedsim(\[|['\" ]|$)"], cwd=ROOT, capture_output=True
     )
-    hits = [line for line in told.stdout.decode().splitlines() if not line.startswith("tests/cli/test_package_names.py")]
+    hits = [line for line in matches.stdout.decode().splitlines() if Path(__file__).name not in line.partition(":")[0]]
     assert not hits

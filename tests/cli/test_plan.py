@@ -48,13 +48,13 @@ def test_every_value_is_shown_with_its_source(scenario: Path, capsys: pytest.Cap
     assert "time    not estimated: no rounds were run" in out
 
 
-def test_nothing_is_left_behind(scenario: Path) -> None:
+def test_plan_leaves_no_files(scenario: Path) -> None:
     before = sorted(scenario.parent.iterdir())
     assert main(["plan", str(scenario)]) == 0
     assert sorted(scenario.parent.iterdir()) == before
 
 
-def test_cohorts_are_those_of_the_process(scenario: Path) -> None:
+def test_cohort_sizes_follow_the_participation_process(scenario: Path) -> None:
     found = estimate_run(load(scenario), probe_rounds=0).cohorts
     assert found.expected == 2.0
     assert found.empty == pytest.approx(1 / 16)
@@ -62,23 +62,23 @@ def test_cohorts_are_those_of_the_process(scenario: Path) -> None:
     assert (found.smallest, found.largest, found.rounds) == (0, 4, 200)
 
 
-def test_a_schedule_that_knows_no_probability_is_counted(scenario: Path) -> None:
+def test_cohort_sizes_of_a_fixed_schedule_are_counted(scenario: Path) -> None:
     loaded = load(scenario, ["participation={kind: schedule, cohorts: [[0, 1, 2], [], [3], []]}"])
     found = estimate_run(loaded, probe_rounds=0).cohorts
     assert (found.expected, found.empty, found.exact) == (1.0, 0.5, False)
 
 
-def test_memory_is_reported_by_what_takes_it(scenario: Path) -> None:
+def test_memory_is_itemized_by_use(scenario: Path) -> None:
     found = estimate_run(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
     needs = {need.name: need for need in found.needs}
-    assert needs["server state"].count == 2 * 8 + 4  # H in float64, and who has been seen
-    assert needs["client memories"].count == 4 * 2 * 4  # four clients, two float32
-    assert needs["sums of a round"].count == 2 * 8 * 2 * 4  # fresh and stale sums of four nodes
+    assert needs["server state"].count == 2 * 8 + 4  # H in float64, and one flag per client
+    assert needs["stored client state"].count == 4 * 2 * 4  # four clients, two float32
+    assert needs["aggregated updates"].count == 2 * 8 * 2 * 4  # fresh and stale sums of four nodes
     assert needs["checkpoints"].count == 3 * (8 + 32)
     assert found.get_required_bytes("disk") > 0
 
 
-def test_memories_on_disk_are_counted_there(scenario: Path) -> None:
+def test_stored_updates_on_disk_count_as_disk_space(scenario: Path) -> None:
     ram, disk = (estimate_run(load(scenario, [f"memory.tier={tier}"]), probe_rounds=0) for tier in ("ram", "disk"))
     assert (
         ram.get_required_bytes("ram") - disk.get_required_bytes("ram")
@@ -87,7 +87,7 @@ def test_memories_on_disk_are_counted_there(scenario: Path) -> None:
     )
 
 
-def test_a_probe_estimates_the_whole(scenario: Path) -> None:
+def test_trial_rounds_estimate_the_total_time(scenario: Path) -> None:
     found = estimate_run(load(scenario), probe_rounds=4)
     assert found.speed is not None
     assert found.total_s is not None
@@ -97,7 +97,7 @@ def test_a_probe_estimates_the_whole(scenario: Path) -> None:
     assert found.total_s >= found.speed.startup_s + 200 * found.speed.round_s
 
 
-def test_what_cannot_fit_is_rejected_with_numbers_and_not_probed(
+def test_run_that_does_not_fit_is_rejected_without_trial_rounds(
     scenario: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(planning, "free_ram", lambda: 100)
@@ -106,10 +106,10 @@ def test_what_cannot_fit_is_rejected_with_numbers_and_not_probed(
     captured = capsys.readouterr()
     assert "of 0.1 kB free" in captured.out
     assert "ram: 0.2 kB needed, 0.1 kB free" in captured.err
-    assert "sums of a round: 0.1 kB" in captured.err
+    assert "aggregated updates: 0.1 kB" in captured.err
     assert "`memory: {tier: disk}`" in captured.err
 
 
-def test_a_wrong_scenario_is_rejected_as_a_run_would(scenario: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_rejects_an_invalid_scenario(scenario: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", str(scenario), "--set", "strategy.name=fedstall"]) == 2
     assert "did you mean 'fedstale'" in capsys.readouterr().err.lower().replace("fedstale?", "'fedstale'?")

@@ -47,7 +47,7 @@ def test_a_report_is_written(home: Path, capsys: pytest.CaptureFixture[str], fil
     assert capsys.readouterr().out == f"{file}: 2 runs in 1 group\n"
 
 
-def test_a_run_folder_finds_its_store(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_finds_the_database_from_the_run_folder(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(home / "runs")
     assert main(["report", "one", "--out", "r.html"]) == 0
     assert "toy" in (home / "runs" / "r.html").read_text()
@@ -70,7 +70,7 @@ def test_a_wrong_report_is_rejected_and_writes_nothing(
     assert sorted(path.name for path in home.iterdir()) == ["runs"]
 
 
-def test_a_run_is_found_by_its_folder_from_everywhere_and_what_it_replaced_is_not(
+def test_folder_selects_its_latest_run_from_any_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     toy = (

@@ -48,57 +48,57 @@ card:
 
 
 @pytest.fixture(scope="module")
-def ran(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def reproduced(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("card")
     (folder / "tiny.yaml").write_text(CARD)
     assert main(["reproduce", str(folder / "tiny.yaml"), "--quiet", "--out", str(folder / "out")]) == 0
     return folder
 
 
-def _found(folder: Path) -> dict[str, Any]:
+def read_card_json(folder: Path) -> dict[str, Any]:
     found: dict[str, Any] = json.loads((folder / "card.json").read_text())
     return found
 
 
-def test_every_claim_gets_a_verdict_and_a_false_one_fails(ran: Path) -> None:
-    claims = _found(ran / "out")["claims"]
+def test_every_claim_gets_a_verdict_and_a_false_one_fails(reproduced: Path) -> None:
+    claims = read_card_json(reproduced / "out")["claims"]
     assert [one["verdict"] for one in claims[:3]] == ["holds", "fails", "undecided at this power"]
     assert claims[0]["checked"] == "test_accuracy of fedavg above slow by 0.02"
     assert claims[1]["difference"]["low"] > 0
     assert "log-rank" in claims[3]["note"]
 
 
-def test_what_the_verdicts_rest_on_is_kept(ran: Path) -> None:
-    found = _found(ran / "out")
+def test_card_files_record_hashes_tables_and_plots(reproduced: Path) -> None:
+    found = read_card_json(reproduced / "out")
     assert sorted(found["data"]) == sorted(found["schedules"]) == ["1", "2", "3"]
     assert len({*found["data"].values(), *found["schedules"].values()}) == 6
     assert found["tables"][0]["rows"][0][:3] == ["fedavg", "test_accuracy", "0.9 ± 0.01"]
-    page = (ran / "out" / "report.html").read_text()
+    page = (reproduced / "out" / "report.html").read_text()
     assert "whole steps learn" in page
     assert found["data"]["1"][:16] in page
-    assert (ran / "out" / "curves.png").read_bytes().startswith(b"\x89PNG")
-    assert b"<svg" in (ran / "out" / "curves.svg").read_bytes()
+    assert (reproduced / "out" / "curves.png").read_bytes().startswith(b"\x89PNG")
+    assert b"<svg" in (reproduced / "out" / "curves.svg").read_bytes()
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_too_few_seeds_decide_nothing(ran: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["reproduce", str(ran / "tiny.yaml"), "--quick", "--quiet", "--out", str(ran / "quick")]
+def test_one_seed_leaves_all_claims_undecided(reproduced: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    command = ["reproduce", str(reproduced / "tiny.yaml"), "--quick", "--quiet", "--out", str(reproduced / "quick")]
     assert main(command) == 0
-    found = _found(ran / "quick")
+    found = read_card_json(reproduced / "quick")
     assert {one["verdict"] for one in found["claims"]} == {"undecided at this power"}
     assert (found["form"], found["comparison"]["seeds"]) == ("quick", [1])
     assert "undecided at this power  tiny steps learn more" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_the_same_command_again_trains_nothing_and_finds_the_same(ran: Path) -> None:
-    before = _found(ran / "out")
-    assert main(["reproduce", str(ran / "tiny.yaml"), "--quiet", "--out", str(ran / "out")]) == 0
-    assert _found(ran / "out") == before
+def test_repeated_reproduce_gives_the_same_result(reproduced: Path) -> None:
+    before = read_card_json(reproduced / "out")
+    assert main(["reproduce", str(reproduced / "tiny.yaml"), "--quiet", "--out", str(reproduced / "out")]) == 0
+    assert read_card_json(reproduced / "out") == before
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "message"),
     [
         (
             "says: tiny steps learn more, of: fedavg",
@@ -114,17 +114,17 @@ def test_the_same_command_again_trains_nothing_and_finds_the_same(ran: Path) -> 
         ("card:\n", "cart:\n", "12:1: cart: unknown key; did you mean 'card'?"),
     ],
 )
-def test_a_mistake_in_a_card_is_reported_with_its_place(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], old: str, new: str, said: str
+def test_error_in_a_card_is_reported_with_line_and_column(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], old: str, new: str, message: str
 ) -> None:
     path = tmp_path / "card.yaml"
     assert old in CARD
     path.write_text(CARD.replace(old, new))
     assert main(["reproduce", str(path)]) == 2
-    assert f"{path}:{said}" in capsys.readouterr().err
+    assert f"{path}:{message}" in capsys.readouterr().err
 
 
-def test_a_scenario_that_is_no_card_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_or_unknown_card_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "plain.yaml"
     path.write_text(CARD.partition("card:\n")[0])
     assert main(["reproduce", str(path)]) == 2
@@ -134,7 +134,7 @@ def test_a_scenario_that_is_no_card_says_so(tmp_path: Path, capsys: pytest.Captu
     assert main(["reproduce"]) == 2
 
 
-def test_a_card_whose_files_are_not_here_says_what_to_bring(
+def test_card_with_missing_data_says_how_to_get_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -147,12 +147,12 @@ def test_a_card_whose_files_are_not_here_says_what_to_bring(
             assert f"`fedsim data get {dataset}`" in capsys.readouterr().err
         if about.files:
             assert main(["reproduce", name, "--quick"]) == 2
-            said = capsys.readouterr().err
-            assert f"{name}.yaml:" in said
-            assert "this card asks for files: " in said
+            message = capsys.readouterr().err
+            assert f"{name}.yaml:" in message
+            assert " ".join(about.files.split()) in message
 
 
-def test_every_card_is_listed_and_those_on_bundled_data_are_sound(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_cards_are_listed_and_those_on_bundled_data_load(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["reproduce", "--list"]) == 0
     printed = capsys.readouterr().out
     for name, path in list_builtin_cards().items():
@@ -164,30 +164,30 @@ def test_every_card_is_listed_and_those_on_bundled_data_are_sound(capsys: pytest
             assert read_card(name).name == read_card(name, quick=True).name == name
 
 
-def _images(folder: Path) -> None:
+def write_mnist(folder: Path) -> None:
     """Write MNIST's four IDX files, with few images of noise."""
     draw = np.random.default_rng(0)
     folder.mkdir(parents=True)
     for stem, count in (("train", 3000), ("t10k", 60)):
         for part, shape in (("images-idx3", (count, 28, 28)), ("labels-idx1", (count,))):
             sizes = np.array([0x800 | len(shape), *shape], dtype=">u4").tobytes()
-            # as dark as MNIST on average: on bright noise, twelve images a client, a step of 0.1 diverges
+            # The images are as dark as MNIST on average. On bright noise, training diverges.
             values = draw.integers(0, 67 if len(shape) > 1 else 10, shape, np.uint8).tobytes()
             (folder / f"{stem}-{part}-ubyte").write_bytes(sizes + values)
 
 
-def _colours(folder: Path) -> None:
+def write_cifar(folder: Path) -> None:
     """Write CIFAR-10's six binary files, with few images of noise."""
     draw = np.random.default_rng(0)
     folder.mkdir(parents=True)
     for name in [*(f"data_batch_{k}.bin" for k in range(1, 6)), "test_batch.bin"]:
-        pixels = draw.integers(64, 192, (200, 3072), np.uint8)  # at full contrast, steps made for photographs diverge
+        pixels = draw.integers(64, 192, (200, 3072), np.uint8)  # At full contrast, training diverges.
         labels = draw.integers(0, 10, (200, 1)).astype(np.uint8)
         (folder / name).write_bytes(np.concatenate([labels, pixels], axis=1).tobytes())
 
 
-def _roles(folder: Path) -> None:
-    """Write plays of eight roles in all."""
+def write_shakespeare(folder: Path) -> None:
+    """Write the files of the Shakespeare dataset, with eight speaking roles in total."""
     folder.mkdir(parents=True)
     lines = "\n\n".join(f"Role {word}.\n" + f"{word} to be or not to be " * 60 for word in "abcdefgh")
     for place, name in enumerate(sources()["shakespeare"].files):
@@ -198,31 +198,32 @@ def _roles(folder: Path) -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "rodio2024-mnist",
+        "ji2018-mnist",
         *(
             pytest.param(name, marks=pytest.mark.full)
             for name in list_builtin_cards()
-            if name != "rodio2024-mnist" and not {"digits", "synthetic"} & {*name.split("-")}
+            if name != "ji2018-mnist" and not {"digits", "synthetic"} & {*name.split("-")}
         ),
     ],
 )
-def test_a_card_on_files_runs_where_they_are(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_card_runs_on_local_data_files(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDSIM_DATA", "fetched")
-    _images(Path("fetched/mnist"))
-    _images(Path("fetched/fashion-mnist"))
-    for path in Path("fetched/fashion-mnist").iterdir():
-        Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes()))
-    _colours(Path("data/cifar-10-batches-bin"))
-    _roles(Path("fetched/shakespeare"))
+    write_mnist(Path("fetched/mnist"))
+    if not name.endswith("-mnist"):
+        write_mnist(Path("fetched/fashion-mnist"))
+        for path in Path("fetched/fashion-mnist").iterdir():
+            Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), 1))
+        write_cifar(Path("data/cifar-10-batches-bin"))
+        write_shakespeare(Path("fetched/shakespeare"))
     options = ["--set", "rounds=2", "--seeds", "1", "--quiet", "--parallel", "1"]
     assert main(["reproduce", name, "--quick", *options]) == 0
-    found = _found(Path(f"runs/cards/{name}-quick"))
+    found = read_card_json(Path(f"runs/cards/{name}-quick"))
     assert {one["verdict"] for one in found["claims"]} == {"undecided at this power"}
     assert {run["status"] for line in found["comparison"]["strategies"] for run in line["runs"]} == {"completed"}
 
 
-def test_a_variant_with_data_of_its_own_has_a_hash_of_its_own() -> None:
+def test_variant_with_other_data_gets_its_own_hash() -> None:
     data = {"dataset": "quadratic", "centers": [[0.0], [2.0]]}
     other = {"name": "other", "data": {"centers": [[0.0], [3.0]]}}
     world = {"name": "q", "rounds": 1, "data": data, "model": {"name": "point", "init": [1.0]}}

@@ -34,9 +34,7 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     return write
 
 
-def test_a_run_prints_its_progress_a_result_table_and_where_things_are(
-    scenario: Scenario, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_run_prints_progress_results_and_output_paths(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", str(scenario()), "--out", "here"]) == 0
     out, err = capsys.readouterr()
     lines = out.splitlines()
@@ -61,9 +59,7 @@ def test_values_are_set_on_the_command_line(scenario: Scenario) -> None:
     assert "lr: 0.1" in Path("x/scenario.yaml").read_text()
 
 
-def test_the_same_folder_twice_is_rejected_with_2_unless_overwrite_is_said(
-    scenario: Scenario, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_existing_run_folder_needs_overwrite(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     run = ["run", str(scenario()), "--out", "x", "-q"]
     assert main(run) == 0
     assert main(run) == 2
@@ -93,16 +89,16 @@ WRONG = {
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_a_wrong_scenario_is_rejected_with_2_in_plain_lines_and_leaves_no_folder(
+def test_invalid_scenario_exits_2_and_creates_no_folder(
     case: str, scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    text, told = WRONG[case]
+    text, expected = WRONG[case]
     assert main(["run", str(scenario(text))]) == 2
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith("toy.yaml")
     assert "Traceback" not in err
-    assert all(part in err for part in told), err
+    assert all(part in err for part in expected), err
     assert not Path("runs").exists()
 
 
@@ -122,20 +118,20 @@ def test_a_missing_file_and_a_folder_are_rejected_with_2(
 
 
 @pytest.mark.parametrize(
-    ("data", "told"),
+    ("data", "expected"),
     [
         ("{dataset: idx, path: mnist, clients: 5}", ["mnist", "train-images"]),
         ("{dataset: cifar, path: cifar-10, clients: 5}", ["cifar-10", "data_batch_1.bin"]),
         ("{dataset: npz, path: mine.npz, clients: 5}", ["mine.npz", "x", "y"]),
     ],
 )
-def test_missing_data_files_name_what_is_expected_where(
-    data: str, told: list[str], scenario: Scenario, capsys: pytest.CaptureFixture[str]
+def test_missing_data_error_names_the_expected_files(
+    data: str, expected: list[str], scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = f"name: t\nrounds: 1\ndata: {data}\nmodel: {{name: linear}}\n"
     assert main(["run", str(scenario(text))]) == 2
     err = capsys.readouterr().err
-    assert all(part in err for part in told), err
+    assert all(part in err for part in expected), err
     assert not Path("runs").exists()
 
 
@@ -147,7 +143,7 @@ def test_a_wrong_scenario_starts_no_ray(scenario: Scenario) -> None:
     assert done.stdout.split() == ["2", "False"]
 
 
-def test_a_diverging_run_stops_with_6_and_says_where(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
+def test_diverging_run_exits_6(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     text = TOY.replace("rounds: 3", "rounds: 400").replace("lr: 0.5", "lr: 1000")
     assert main(["run", str(scenario(text)), "--out", "x", "-q"]) == 6
     assert json.loads(Path("x/summary.json").read_text())["status"] == "diverged"
@@ -159,7 +155,7 @@ def test_a_diverging_run_stops_with_6_and_says_where(scenario: Scenario, capsys:
     [pytest.param("ray", marks=pytest.mark.ray), "processes"],
 )
 @pytest.mark.full
-def test_the_quickstart_learns_on_two_hosts_and_says_nothing_else(engine: str, tmp_path: Path) -> None:
+def test_quickstart_learns_on_two_hosts_without_warnings(engine: str, tmp_path: Path) -> None:
     file = Path("scenarios/quickstart.yaml").resolve()
     done = subprocess.run(
         [sys.executable, "-m", "fedsim", "run", str(file), "--out", "q", "--set", f"engine.kind={engine}"],
@@ -175,14 +171,14 @@ def test_the_quickstart_learns_on_two_hosts_and_says_nothing_else(engine: str, t
     assert done.stdout.splitlines()[0] == "quickstart: fedstale, 100 clients, 300 rounds, seed 1"
 
 
-@pytest.mark.slow
-def test_the_ceiling_of_the_quickstart_is_its_own_model_on_all_data(tmp_path: Path) -> None:
+@pytest.mark.full
+def test_centralized_baseline_reaches_97_percent(tmp_path: Path) -> None:
     assert main(["run", "scenarios/centralised.yaml", "--out", str(tmp_path / "c"), "-q"]) == 0
     assert json.loads((tmp_path / "c" / "summary.json").read_text())["final"]["test_accuracy"] > 0.97
 
 
 @pytest.mark.slow
-def test_a_reader_that_goes_away_does_not_hold_up_a_run(scenario: Scenario) -> None:
+def test_run_completes_when_stdout_is_closed(scenario: Scenario) -> None:
     text = TOY.replace("rounds: 3", "rounds: 30") + "checkpoint: {every: 1}\n"
     command = [sys.executable, "-m", "fedsim", "run", str(scenario(text)), "--out", "piped"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
@@ -199,10 +195,8 @@ def test_a_summary_says_why_a_run_failed(scenario: Scenario, capsys: pytest.Capt
     assert "no Ray cluster at 127.0.0.1:1" in capsys.readouterr().err
 
 
-def test_a_run_of_a_sweep_says_that_it_is_none_of_its_runs(
-    scenario: Scenario, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_run_warns_that_it_ignores_the_sweep(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     path = scenario(f"{TOY}sweep: {{search: random, trials: 5, client.lr: {{low: 0.1, high: 1}}}}\n")
     assert main(["run", str(path), "--out", "here"]) == 0
-    assert "toy.yaml:7:8: sweep: warning: " in (told := capsys.readouterr().err)
-    assert "5 trials" in told
+    assert "toy.yaml:7:8: sweep: warning: " in (errors := capsys.readouterr().err)
+    assert "5 trials" in errors

@@ -21,6 +21,6 @@ def test_the_schema_is_written_to_a_file(tmp_path: Path, capsys: pytest.CaptureF
     assert capsys.readouterr().out == f"wrote {path}\n"
 
 
-def test_a_place_that_cannot_be_written_is_a_disk_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unwritable_out_path_is_a_disk_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["schema", "--out", str(tmp_path / "no" / "schema.json")]) == 8
     assert "cannot be written" in capsys.readouterr().err

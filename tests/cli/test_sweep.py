@@ -56,7 +56,7 @@ def swept(file: Path) -> tuple[Path, int]:
     return out, main(["sweep", str(file), "--out", str(out), "--parallel", "2", "--quiet"])
 
 
-def test_the_grid_is_run_whole_and_the_exit_code_is_the_worst(swept: tuple[Path, int]) -> None:
+def test_all_combinations_run_and_the_exit_code_is_the_worst(swept: tuple[Path, int]) -> None:
     out, code = swept
     table = pd.read_csv(out / "sweep.csv")
     assert code == 6
@@ -66,7 +66,7 @@ def test_the_grid_is_run_whole_and_the_exit_code_is_the_worst(swept: tuple[Path,
     assert table["error"].notna().tolist() == [False, False, True, True] * 2
 
 
-def test_a_run_of_a_sweep_has_the_results_of_the_run_alone(swept: tuple[Path, int], tmp_path: Path) -> None:
+def test_sweep_run_equals_the_same_run_on_its_own(swept: tuple[Path, int], tmp_path: Path) -> None:
     table = pd.read_csv(swept[0] / "sweep.csv")
     alone = fedsim.run({**NOISY, "seed": 2}, out=tmp_path / "alone", strategy={"name": "mifa", "server_lr": 0.5})
     assert table.loc[5, "params_sha256"] == alone.summary["params_sha256"]
@@ -74,14 +74,14 @@ def test_a_run_of_a_sweep_has_the_results_of_the_run_alone(swept: tuple[Path, in
     assert (swept[0] / table.loc[5, "folder"] / "rounds.csv").exists()
 
 
-def test_an_axis_of_rounds_stands_beside_those_that_were_done() -> None:
+def test_swept_rounds_and_completed_rounds_have_separate_columns() -> None:
     ended = RunResult(Path("a"), "stopped", {"rounds": 13})
     table = Sweep(Path(), (GridPoint({"rounds": 100}, from_dict(NOISY), Path("a"), ended),)).table
     assert table[["rounds", "rounds_done"]].values.tolist() == [[100, 13]]
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_finished_runs_are_not_repeated_failed_ones_are_tried_again_and_seeds_are_averaged_over(
+def test_repeated_sweep_retries_only_failed_runs_and_averages_seeds(
     swept: tuple[Path, int], file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = pd.read_csv(swept[0] / "sweep.csv")
@@ -100,24 +100,24 @@ def test_finished_runs_are_not_repeated_failed_ones_are_tried_again_and_seeds_ar
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_a_sweep_goes_on_with_new_values(swept: tuple[Path, int], file: Path) -> None:
-    told: list[GridPoint] = []
-    whole = {**NOISY, "sweep": {"strategy.name": ["mifa", "fedau"], "strategy.server_lr": [0.5], "seed": [1]}}
-    sweep(whole, out=swept[0], tell=told.append)
-    assert {p.settings_text.split(",")[0]: p.outcome.recognised for p in told if p.outcome} == {
+def test_sweep_with_new_values_reuses_matching_runs(swept: tuple[Path, int], file: Path) -> None:
+    reported: list[GridPoint] = []
+    scenario = {**NOISY, "sweep": {"strategy.name": ["mifa", "fedau"], "strategy.server_lr": [0.5], "seed": [1]}}
+    sweep(scenario, out=swept[0], tell=reported.append)
+    assert {p.settings_text.split(",")[0]: p.outcome.recognised for p in reported if p.outcome} == {
         "strategy.name=mifa": True,
         "strategy.name=fedau": False,
     }
 
 
 @pytest.mark.slow
-def test_a_worker_that_dies_takes_one_run_with_it(tmp_path: Path) -> None:
+def test_killed_worker_fails_only_its_own_run(tmp_path: Path) -> None:
     def kill(point: GridPoint) -> None:
         if point.values["rounds"] == 3:
             kill_study_workers()
 
-    whole = {**NOISY, "sweep": {"rounds": [3, 10_000_000, 4]}}
-    found = sweep(whole, out=tmp_path / "all", parallel=2, tell=kill)
+    scenario = {**NOISY, "sweep": {"rounds": [3, 10_000_000, 4]}}
+    found = sweep(scenario, out=tmp_path / "all", parallel=2, tell=kill)
     assert [point.outcome.status for point in found.points if point.outcome] == ["completed", "failed", "completed"]
     assert found.failed[0].outcome
     assert "killed by SIGKILL" in str(found.failed[0].outcome.error)
@@ -126,29 +126,29 @@ def test_a_worker_that_dies_takes_one_run_with_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_an_interrupt_ends_the_workers_and_leaves_the_table(tmp_path: Path) -> None:
+def test_interrupt_stops_the_workers_and_writes_the_table(tmp_path: Path) -> None:
     def interrupt(point: GridPoint) -> None:
         os.kill(os.getpid(), signal.SIGINT)
 
-    whole = {**NOISY, "sweep": {"rounds": [3, 10_000_000]}}
+    scenario = {**NOISY, "sweep": {"rounds": [3, 10_000_000]}}
     with pytest.raises(Stopped) as stopped:
-        sweep(whole, out=tmp_path / "all", parallel=2, tell=interrupt)
+        sweep(scenario, out=tmp_path / "all", parallel=2, tell=interrupt)
     assert stopped.value.exit_code == 130
     assert not study_workers()
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "not run"]
 
 
 @pytest.mark.parametrize("kind", ["processes", pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.full])])
-def test_an_interrupt_saves_the_runs_that_workers_have_on_hosts(kind: str, tmp_path: Path) -> None:
+def test_interrupt_saves_runs_that_have_their_own_hosts(kind: str, tmp_path: Path) -> None:
     def interrupt() -> None:
         until(lambda: any(rows.read_text().count("\n") > 3 for rows in tmp_path.glob("all/*/rounds.csv")))
         os.kill(os.getpid(), signal.SIGINT)
 
-    whole = {**NOISY, "engine": {"kind": kind}, "sweep": {"rounds": [10_000_000]}}
+    scenario = {**NOISY, "engine": {"kind": kind}, "sweep": {"rounds": [10_000_000]}}
     waiting = threading.Thread(target=interrupt)
     waiting.start()
     with pytest.raises(Stopped):
-        sweep(whole, out=tmp_path / "all", parallel=1)
+        sweep(scenario, out=tmp_path / "all", parallel=1)
     waiting.join()
     assert not study_workers()
     assert len(pd.read_csv(tmp_path / "all" / "sweep.csv")) == 1
@@ -157,27 +157,27 @@ def test_an_interrupt_saves_the_runs_that_workers_have_on_hosts(kind: str, tmp_p
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_who_holds_signals_back_holds_them_back_from_a_sweep(tmp_path: Path) -> None:
+def test_deferred_signal_lets_the_sweep_finish_first(tmp_path: Path) -> None:
     def interrupt(point: GridPoint) -> None:
         if point.values["rounds"] == 3:
             os.kill(os.getpid(), signal.SIGINT)
 
-    whole = {**NOISY, "sweep": {"rounds": [3, 4]}}
+    scenario = {**NOISY, "sweep": {"rounds": [3, 4]}}
     with pytest.raises(Stopped), get_stop_signals().deferring():  # as a Ray session does while it starts and ends
-        sweep(whole, out=tmp_path / "all", parallel=1, tell=interrupt)
+        sweep(scenario, out=tmp_path / "all", parallel=1, tell=interrupt)
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "completed"]
 
 
 def test_every_wrong_combination_is_rejected_before_anything_runs(tmp_path: Path) -> None:
-    whole = {**NOISY, "sweep": {"strategy.name": ["fedavg", "fedvrap"], "client.lr": [0.1, -1]}}
+    scenario = {**NOISY, "sweep": {"strategy.name": ["fedavg", "fedvrap"], "client.lr": [0.1, -1]}}
     with pytest.raises(ScenarioError) as refused:
-        sweep(whole, out=tmp_path / "all")
+        sweep(scenario, out=tmp_path / "all")
     assert "did you mean 'fedvarp'?" in str(refused.value)
     assert "client.lr" in str(refused.value)
     assert not (tmp_path / "all").exists()
 
 
-def test_a_file_without_a_sweep_is_told_how_to_write_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_scenario_without_a_sweep_section_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "s.yaml"
     path.write_text(SCENARIO.rsplit("sweep:", 1)[0])
     assert main(["sweep", str(path), "--out", str(tmp_path / "all")]) == 2

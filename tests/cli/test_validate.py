@@ -59,22 +59,20 @@ def test_long_lines_are_not_wrapped(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
-def loaded_modules(*arguments: str) -> tuple[list[str], str]:
-    """Run a command in a fresh interpreter; return the modules that it loaded, and what it printed."""
-    program = (
-        "import sys, json; from fedsim.cli import main; main(sys.argv[1:]);"
-        "print(json.dumps(sorted({name.split('.')[0] for name in sys.modules})), file=sys.stderr)"
-    )
-    found = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
-    modules: list[str] = json.loads(found.stderr)
-    return modules, found.stdout
+LIGHT_COMMANDS = """
+import json, sys
+from fedsim.cli import main
+codes = [main(command) for command in (["--help"], ["list"], ["schema"], ["validate", sys.argv[1]])]
+print(json.dumps([codes, sorted({name.split(".")[0] for name in sys.modules})]), file=sys.stderr)
+"""
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["list"], ["schema"], ["validate"]])
 @pytest.mark.slow
-def test_light_commands_load_no_heavy_package(arguments: list[str], tmp_path: Path) -> None:
-    given = [*arguments, write(tmp_path, "s.yaml", GOOD)] if arguments == ["validate"] else arguments
-    modules, out = loaded_modules(*given)
+def test_light_commands_load_no_heavy_package(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", LIGHT_COMMANDS, write(tmp_path, "s.yaml", GOOD)]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    codes, modules = json.loads(result.stderr)
     heavy = {"torch", "ray", "flwr", "sklearn", "pandas", "matplotlib", "sqlalchemy", "plotly", "fastapi", "scipy"}
     assert heavy.isdisjoint(modules)
-    assert out
+    assert codes == [0, 0, 0, 0]
+    assert result.stdout

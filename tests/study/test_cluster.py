@@ -22,8 +22,8 @@ from fedsim.study.cluster import dispatch
 from fedsim.study.sweep import GridPoint, sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 
-OWN = '''
-"""A rule that ends its process, or says where it is, when it is told to."""
+PLUGIN = '''
+"""FedAvg with options to kill its own process or to log each round to a file."""
 import os, signal, time
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,29 +31,29 @@ from fedsim.strategies.fedavg import FedAvg
 
 @dataclass(frozen=True, kw_only=True)
 class Mine(FedAvg):
-    deadly: bool = False
-    tell: str = ""
+    kills_process: bool = False
+    log_file: str = ""
 
     def step(self, *arguments):
-        if self.deadly:
+        if self.kills_process:
             os.kill(os.getpid(), signal.SIGKILL)
-        if self.tell:
-            with open(self.tell, "a") as told:
-                told.write("a round\\n")
+        if self.log_file:
+            with open(self.log_file, "a") as file:
+                file.write("a round\\n")
             time.sleep(0.1)
         return super().step(*arguments)
 '''
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> dict[str, Any]:
-    """A scenario with data and a rule of its own, in files."""
+def scenario(tmp_path: Path) -> dict[str, Any]:
+    """A scenario whose data and strategy come from local files."""
     draw = np.random.default_rng(1)
     x = draw.normal(size=(200, 5)).astype(np.float32)
     np.savez(tmp_path / "data.npz", x=x, y=(x[:, 0] > 0).astype(np.int64))
-    (tmp_path / "rule.py").write_text(OWN)
+    (tmp_path / "rule.py").write_text(PLUGIN)
     return {
-        "name": "dealt",
+        "name": "remote",
         "rounds": 3,
         "data": {"dataset": "npz", "path": str(tmp_path / "data.npz"), "clients": 8},
         "model": {"name": "linear"},
@@ -63,7 +63,7 @@ def world(tmp_path: Path) -> dict[str, Any]:
     }
 
 
-def _ends(folder: Path) -> dict[str, Any]:
+def read_results(folder: Path) -> dict[str, Any]:
     found = {path.parent.name: read_summary(path.parent) for path in folder.glob("*/summary.json")}
     return {name: (one["status"], one["rounds"], one["params_sha256"], one["inputs"]) for name, one in found.items()}
 
@@ -79,34 +79,34 @@ def _ends(folder: Path) -> dict[str, Any]:
         ({"kind": "ray"}, None, "ray"),
     ],
 )
-def test_runs_are_dealt_to_a_cluster_unless_they_say_what_hosts_they_have(
-    engine: dict[str, Any], cluster: str | None, kind: str, world: dict[str, Any]
+def test_runs_go_to_the_cluster_unless_they_specify_hosts(
+    engine: dict[str, Any], cluster: str | None, kind: str, scenario: dict[str, Any]
 ) -> None:
-    planned = PlannedRun.from_scenario("one", from_dict(world | {"engine": engine}))
+    planned = PlannedRun.from_scenario("one", from_dict(scenario | {"engine": engine}))
     assert (planned.cluster, planned.scenario.engine.kind) == (cluster, kind)
 
 
 @pytest.mark.ray
-def test_a_study_on_a_cluster_equals_one_here_and_takes_its_files_along(
-    cluster: str, world: dict[str, Any], tmp_path: Path
+def test_cluster_study_equals_a_local_one_and_transfers_its_files(
+    cluster: str, scenario: dict[str, Any], tmp_path: Path
 ) -> None:
-    world |= {"sweep": {"client.lr": [0.1, 0.05, 3e38], "seed": [1, 2, 3, 4]}}
-    sweep(world, out=tmp_path / "here")
-    told: list[str] = []
+    scenario |= {"sweep": {"client.lr": [0.1, 0.05, 3e38], "seed": [1, 2, 3, 4]}}
+    sweep(scenario, out=tmp_path / "here")
+    messages: list[str] = []
 
-    def tell(_: GridPoint) -> None:
-        (tmp_path / "data.npz").unlink(missing_ok=True)  # what is dealt from now on has it from the cluster
+    def delete_data(_: GridPoint) -> None:
+        (tmp_path / "data.npz").unlink(missing_ok=True)  # Later tasks must get the file from the cluster.
 
     there = sweep(
-        world | {"engine": {"kind": "auto", "address": cluster}},
+        scenario | {"engine": {"kind": "auto", "address": cluster}},
         out=tmp_path / "there",
         parallel=1,
-        tell=tell,
-        say=told.append,
+        tell=delete_data,
+        say=messages.append,
     )
-    assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", "\n".join(told))
+    assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", "\n".join(messages))
     assert [point.outcome.status for point in there.points if point.outcome] == ["completed"] * 8 + ["diverged"] * 4
-    assert _ends(tmp_path / "there") == _ends(tmp_path / "here")
+    assert read_results(tmp_path / "there") == read_results(tmp_path / "here")
     with Store(tmp_path / "fedsim.db", create=False) as store:
         values = {
             place: sorted(
@@ -120,36 +120,38 @@ def test_a_study_on_a_cluster_equals_one_here_and_takes_its_files_along(
         }
     assert values["there"] == values["here"] != []
     first = next((tmp_path / "there").glob("*lr-0.1-seed-1*"))
-    assert (first / "code" / "rule.py").read_text() == OWN
+    assert (first / "code" / "rule.py").read_text() == PLUGIN
     assert not list(tmp_path.glob("there/*/spool.jsonl"))
 
 
 @pytest.mark.ray
 @pytest.mark.faults
 @pytest.mark.full
-def test_a_run_that_ends_its_process_takes_no_other_with_it(
-    cluster: str, world: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_run_that_kills_its_process_does_not_fail_the_others(
+    cluster: str, scenario: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "TOGETHER", 1)
     monkeypatch.setattr(dispatch, "ALONE", 1)
-    world |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"strategy.deadly": [False, True]}}
-    told: list[str] = []
-    found = sweep(world, out=tmp_path / "there", parallel=1, say=told.append)
+    scenario |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"strategy.kills_process": [False, True]}}
+    messages: list[str] = []
+    found = sweep(scenario, out=tmp_path / "there", parallel=1, say=messages.append)
     good, bad = (point.outcome for point in found.points)
     assert good is not None
     assert bad is not None
     assert (good.status, bad.status, bad.exit_code) == ("completed", "failed", 1)
     assert "WorkerCrashedError" in bad.error
-    assert "WorkerCrashedError" in told[1]
+    assert "WorkerCrashedError" in messages[1]
 
 
 @pytest.mark.ray
 @pytest.mark.faults
 @pytest.mark.full
-def test_an_interrupted_study_saves_its_runs_and_goes_on(cluster: str, world: dict[str, Any], tmp_path: Path) -> None:
+def test_interrupted_cluster_study_saves_and_resumes_its_runs(
+    cluster: str, scenario: dict[str, Any], tmp_path: Path
+) -> None:
     marks = tmp_path / "marks"
-    world |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"seed": [1, 2]}, "rounds": 40}
-    world["strategy"]["tell"] = str(marks)
+    scenario |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"seed": [1, 2]}, "rounds": 40}
+    scenario["strategy"]["log_file"] = str(marks)
 
     def interrupt() -> None:
         while not marks.exists() or marks.read_text().count("\n") < 8:
@@ -159,15 +161,15 @@ def test_an_interrupted_study_saves_its_runs_and_goes_on(cluster: str, world: di
     waiting = threading.Thread(target=interrupt)
     waiting.start()
     with pytest.raises(Stopped):
-        sweep(world, out=tmp_path / "there", parallel=1, signals=get_stop_signals())
+        sweep(scenario, out=tmp_path / "there", parallel=1, signals=get_stop_signals())
     waiting.join()
     saved = [read_summary(path.parent) for path in (tmp_path / "there").glob("*/summary.json")]
     assert {one["status"] for one in saved} == {"interrupted"}
     assert all(1 <= one["rounds"] < 40 for one in saved)
-    again = sweep(world, out=tmp_path / "there")
+    again = sweep(scenario, out=tmp_path / "there")
     assert [point.outcome.status for point in again.points if point.outcome] == ["completed"] * 2
     assert {point.outcome.summary["run"] for point in again.points if point.outcome} == {one["run"] for one in saved}
     alone = fedsim.run(
-        {k: v for k, v in world.items() if k not in ("engine", "sweep")} | {"seed": 1}, out=tmp_path / "one"
+        {k: v for k, v in scenario.items() if k not in ("engine", "sweep")} | {"seed": 1}, out=tmp_path / "one"
     )
     assert alone.summary["params_sha256"] == again.points[0].outcome.summary["params_sha256"]

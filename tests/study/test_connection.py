@@ -11,36 +11,36 @@ from fedsim.study.cluster.connection import connected_to_cluster, disconnect, ke
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What opens and closes."""
-    found: list[str] = []
+def events(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The log of Ray sessions being opened and closed."""
+    log: list[str] = []
 
     @contextmanager
     def session(address: str, cpus: int) -> Iterator[None]:
-        found.append(f"open {address}")
+        log.append(f"open {address}")
         yield
-        found.append(f"close {address}")
+        log.append(f"close {address}")
 
     monkeypatch.setattr("fedsim.backends.ray.session.open_ray_session", session)
-    return found
+    return log
 
 
-def test_parts_of_a_study_share_a_connection(told: list[str]) -> None:
+def test_stages_of_a_study_share_one_connection(events: list[str]) -> None:
     with keeping_session_open():
         for address in ("a", "a", "b"):
             with connected_to_cluster(address):
-                told.append("work")
-    assert told == ["open a", "work", "work", "close a", "open b", "work", "close b"]
+                events.append("work")
+    assert events == ["open a", "work", "work", "close a", "open b", "work", "close b"]
 
 
-def test_what_comes_after_it_may_open_a_session_of_its_own(told: list[str]) -> None:
+def test_disconnect_allows_a_new_session(events: list[str]) -> None:
     with keeping_session_open():
         with connected_to_cluster("a"):
             pass
         disconnect()
-        assert told == ["open a", "close a"]
+        assert events == ["open a", "close a"]
         with connected_to_cluster("a"):
             pass
     with connected_to_cluster("a"):
         pass
-    assert told == ["open a", "close a"] * 3
+    assert events == ["open a", "close a"] * 3

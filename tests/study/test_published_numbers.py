@@ -46,7 +46,9 @@ card:
 """
 
 
-def test_claims_use_the_value_that_they_name(tmp_path):
+@pytest.mark.usefixtures("quick_studies")
+def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.analysis.cards.files.draw", lambda *_: b"")
     (tmp_path / "card.yaml").write_text(CARD)
     result = reproduce(str(tmp_path / "card.yaml"), out=tmp_path / "out", parallel=1)
     verdicts = [one.verdict for one in result.claim_results]
@@ -84,7 +86,7 @@ def test_a_lower_bound_on_the_rounds_cannot_show_that_fewer_are_enough(side, rea
         ("  target: {metric: distance, value: 0.2}\n", "", "card.published.1.metric"),
     ],
 )
-def test_a_value_that_does_not_exist_is_rejected(tmp_path, old, new, key):
+def test_claim_about_a_value_that_is_never_measured_is_rejected(tmp_path, old, new, key):
     assert old in CARD
     (tmp_path / "card.yaml").write_text(CARD.replace(old, new))
     with pytest.raises(ScenarioError) as raised:

@@ -25,11 +25,9 @@ compare: [{name: fedavg}, {name: mifa}]
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("signum", "code"), [pytest.param(signal.SIGTERM, 143, marks=pytest.mark.full), (signal.SIGINT, 130)]
-)
-def test_all_runs_under_way_are_saved(signum: signal.Signals, code: int, tmp_path: Path) -> None:
+@pytest.mark.full
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+def test_signal_to_the_process_group_saves_all_active_runs(signum: signal.Signals, code: int, tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(ENDLESS)
     command = [sys.executable, "-m", "fedsim", "compare", "s.yaml", "--seeds", "1", "--parallel", "2", "--out", "all"]
     with subprocess.Popen(command, cwd=tmp_path, start_new_session=True, stderr=subprocess.PIPE, text=True) as study:

@@ -12,8 +12,8 @@ import pytest
 from fedsim.cli import main
 from fedsim.study import forking
 
-WORLD = """\
-name: dealt
+SCENARIO = """\
+name: workers
 rounds: 2
 data: {dataset: digits, clients: 4}
 model: {name: linear}
@@ -24,8 +24,8 @@ compare:
 
 
 @pytest.mark.slow
-def test_the_process_that_deals_out_runs_loads_neither_torch_nor_flower(tmp_path: Path) -> None:
-    (tmp_path / "s.yaml").write_text(WORLD)
+def test_main_process_loads_neither_torch_nor_flower(tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text(SCENARIO)
     script = """
 import sys
 from fedsim.cli import main
@@ -38,25 +38,25 @@ sys.stderr.write(f"{code} {sorted({'torch', 'flwr'} & sys.modules.keys())}")
 
 
 @pytest.mark.slow
-def test_what_only_the_data_can_tell_is_reported_as_without_workers(
+def test_data_dependent_error_is_the_same_with_and_without_workers(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "s.yaml").write_text(WORLD + "  - {name: deep, model: {name: cnn, channels: [2, 2, 2, 2]}}\n")
-    told = []
+    (tmp_path / "s.yaml").write_text(SCENARIO + "  - {name: deep, model: {name: cnn, channels: [2, 2, 2, 2]}}\n")
+    errors = []
     for parallel in "12":
         out = tmp_path / parallel
         assert main(["compare", str(tmp_path / "s.yaml"), "--parallel", parallel, "--out", str(out)]) == 2
         assert not [*out.glob("*/scenario.yaml")]
-        told.append(capfd.readouterr().err)
-    assert "s.yaml:8:" in told[0]
-    assert told[0] == told[1]
+        errors.append(capfd.readouterr().err)
+    assert "s.yaml:8:" in errors[0]
+    assert errors[0] == errors[1]
 
 
 @pytest.mark.parametrize(
     ("seeds", "parallel", "cores", "early"),
     [("20", None, 2, True), ("20", 1, 2, False), ("20", None, 1, False), ("3", None, 2, False), ("x", 2, 2, False)],
 )
-def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
+def test_fork_server_starts_early_only_for_many_seeds(
     seeds: str, parallel: int | None, cores: int, early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[bool] = []
@@ -68,12 +68,12 @@ def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
 
 
 @pytest.mark.slow
-def test_the_parent_hears_no_signal_of_the_terminal_and_ends_with_a_scenario_that_is_rejected(tmp_path: Path) -> None:
+def test_fork_server_blocks_signals_and_exits_on_a_rejected_scenario(tmp_path: Path) -> None:
     script = """
 import os
 from contextlib import suppress
 from fedsim.study import forking
-with suppress(ValueError), forking.ahead("20", 2):
+with suppress(ValueError), forking.prestart_fork_server("20", 2):
     pid = forking.start().pid
     print(*(line.split()[1] for line in open(f"/proc/{pid}/status") if line.startswith("SigBlk")))
     raise ValueError
@@ -86,19 +86,20 @@ print(os.path.exists(f"/proc/{pid}"))
 
 
 @pytest.mark.slow
-def test_the_process_that_puts_runs_together_on_trial_ends_by_sigterm(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("quick_studies")
+def test_validation_worker_exits_on_sigterm(tmp_path: Path) -> None:
     net = f"""
 import multiprocessing, signal, torch
 def net(input_shape, num_classes):
     if multiprocessing.current_process().name == "fedsim-trial":
-        with open({str(tmp_path / "trial.txt")!r}, "a") as told:
-            print("before", file=told, flush=True)
+        with open({str(tmp_path / "trial.txt")!r}, "a") as log:
+            print("before", file=log, flush=True)
             signal.raise_signal(signal.SIGTERM)
-            print("after", file=told)
+            print("after", file=log)
     return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, num_classes))
 """
     (tmp_path / "net.py").write_text(net)
-    (tmp_path / "s.yaml").write_text(WORLD.replace("{name: linear}", "{name: ./net.py:net}"))
+    (tmp_path / "s.yaml").write_text(SCENARIO.replace("{name: linear}", "{name: ./net.py:net}"))
     options = ["--seeds", "2", "--parallel", "2", "--out", str(tmp_path / "all"), "--quiet"]
-    assert main(["compare", str(tmp_path / "s.yaml"), *options]) == 0  # they are put together here in its place
+    assert main(["compare", str(tmp_path / "s.yaml"), *options]) == 0  # The main process then validates the runs.
     assert (tmp_path / "trial.txt").read_text() == "before\n"
