@@ -17,6 +17,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fedsim.analysis import paper_figure
 from fedsim.analysis.attendance import compute_block_rates
 from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
@@ -32,7 +33,6 @@ from fedsim.analysis.grouping import (
 )
 from fedsim.analysis.page.page import PageSection, page
 from fedsim.analysis.paired import PairedDifference, adjust_by_holm, paired_difference, t_interval
-from fedsim.analysis.paper_figure import render_vector_figure
 from fedsim.analysis.per_client import (
     build_client_panels,
     find_stand_in,
@@ -331,7 +331,7 @@ class Report:
         """Return the report's metric curves and differences to the baseline as a PDF or SVG figure for a paper."""
         if not self.panels:
             raise ScenarioError("the selected runs have no metrics to plot yet; wait for their first evaluation")
-        return render_vector_figure(escape_control_characters(self.title), self.panels, kind)
+        return paper_figure.render_vector_figure(escape_control_characters(self.title), self.panels, kind)
 
     def to_png(self) -> bytes:
         """Return the report as one PNG with the curves, participation, tables and provenance."""

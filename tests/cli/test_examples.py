@@ -14,6 +14,7 @@ from urllib.request import urlopen
 import pytest
 
 from fedsim.cli import COMMANDS, main
+from fedsim.cli.commands import LazyCommandGroup
 from tests.commands import fedsim
 
 ROOT = Path(__file__).parents[2]
@@ -33,7 +34,17 @@ def examples(command: str, capsys: pytest.CaptureFixture[str]) -> list[list[str]
     return [shlex.split(line) for line in shown.splitlines()]
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("command", COMMANDS)
+def test_help_examples_use_valid_options(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    parser = LazyCommandGroup(COMMANDS).get_command(None, command)
+    lines = examples(command, capsys)
+    assert lines
+    for program, name, *arguments in lines:
+        assert (program, name) == ("fedsim", command)
+        parser.make_context(name, arguments)  # This raises a UsageError for an unknown or missing option.
+
+
+@pytest.mark.full
 @pytest.mark.usefixtures("quick_studies")
 def test_the_examples_of_every_help_run_one_after_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -130,8 +130,8 @@ def test_trials_keep_the_stopping_limits_but_not_the_target(tmp_path: Path) -> N
 
 
 def test_a_metric_that_no_trial_has_is_rejected_before_any_runs() -> None:
-    told = "sweep.metric: test_f1 "
-    with pytest.raises(ScenarioError, match=told):
+    message = "sweep.metric: test_f1 "
+    with pytest.raises(ScenarioError, match=message):
         next(create_search(metric="test_f1")[1])
 
 

@@ -150,8 +150,8 @@ def test_tuning_runs_do_not_stop_at_the_target() -> None:
 
 
 def test_a_metric_that_no_run_of_the_grid_has_is_rejected_before_any_runs(tmp_path: Path) -> None:
-    told = "--tune-metric: test_accuracy "
-    with pytest.raises(ScenarioError, match=told):
+    message = "--tune-metric: test_accuracy "
+    with pytest.raises(ScenarioError, match=message):
         fedsim.compare(TOY, ["fedavg"], tune={"client.lr": [1]}, tune_metric="test_accuracy", out=tmp_path / "all")
     assert not (tmp_path / "all").exists()
 
