@@ -77,7 +77,9 @@ def _find_runs_folder(store: str | Path) -> Path | None:
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
     if not _holds_runs(path):
-        raise ScenarioError(f"{path}: is not the folder of a run or study, and contains no database (fedsim.db)")
+        raise ScenarioError(
+            f"{path}: is not the folder of a run or study, and contains no store (the database fedsim.db)"
+        )
     return path
 
 

@@ -72,7 +72,7 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
 def _check_difference(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
     low, high = difference.low, difference.high
     if difference.count < 2:
-        reason = "the metric was not measured" if difference.count == 0 else "an interval needs at least two seeds"
+        reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
         return ClaimResult(claim, "undecided", difference, reason)
     if claim.side == "within":
         holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
