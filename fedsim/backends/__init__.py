@@ -1,1 +1,1 @@
-"""Where clients run: in the driver process (serial), in worker processes, on Ray, or on Flower's runtime."""
+"""The backends that run client training: the main process (serial), worker processes, Ray, or Flower's runtime."""

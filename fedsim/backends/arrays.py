@@ -33,13 +33,13 @@ class ArrayView(Array):
 
     @property
     def data(self) -> bytes:  # type: ignore[override]  # the base class stores what is computed here
-        """The `.npy` bytes."""
+        """The array serialized in NumPy's `.npy` format."""
         buffer = BytesIO()
         np.save(buffer, self.__dict__["_values"], allow_pickle=False)
         return buffer.getvalue()
 
     def numpy(self) -> npt.NDArray[Any]:
-        """Return the array itself."""
+        """Return the wrapped NumPy array, without copying it."""
         values: npt.NDArray[Any] = self.__dict__["_values"]
         return values
 
@@ -52,8 +52,8 @@ class ArrayView(Array):
 
 
 def record(**values: npt.NDArray[Any]) -> ArrayRecord:
-    """Return an `ArrayRecord` of views. They are set one by one, because the constructor would serialize them."""
-    made = ArrayRecord()
+    """Return a Flower `ArrayRecord` that wraps the given NumPy arrays without copying or serializing them."""
+    array_record = ArrayRecord()  # Passing the arrays to the constructor would serialize them.
     for name, value in values.items():
-        made[name] = ArrayView(value)
-    return made
+        array_record[name] = ArrayView(value)
+    return array_record

@@ -1,7 +1,7 @@
-"""The host for decentralized (gossip) training, in which clients keep their own models and exchange them.
+"""Run the clients of one process in decentralized (gossip) training, where clients exchange models without a server.
 
-A round has several phases. In each phase, a host reads the models that all hosts published in the previous phase. It
-then sends its replies to the driver, and publishes its own models directly to the other hosts.
+A round has several phases. In each phase, a host (worker process) reads the models that all hosts published in the
+previous phase. It then sends its replies to the main process, and publishes its own models directly to the other hosts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fedsim.system.remote_folder import call_node_method
 
 
 class PeerHost:
-    """The gossip nodes of one host, which share a trainer and an evaluator."""
+    """Trains, averages and evaluates the gossip clients that are assigned to one process."""
 
     def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
         numerics.pin_numerics(plan.device)
@@ -54,36 +54,38 @@ class PeerHost:
     def handle_all(
         self, calls: Sequence[tuple[int, RecordDict]], published: Iterable[Publications] = ()
     ) -> tuple[list[RecordDict], float, Publications]:
-        """Handle a phase's messages in node order. Return the replies, the seconds taken, and the new publications."""
+        """Handle the messages of one phase of a gossip round, in node order.
+
+        Return the replies, the seconds taken, and the models that this process publishes for the other processes.
+        """
         began = perf_counter()
-        received = {node: offer for offers in published for node, offer in offers.items()}
-        replies, offers = [], {}
+        received = {node: publication for publications in published for node, publication in publications.items()}
+        replies, publications = [], {}
         for node, content in sorted(calls, key=lambda call: call[0]):
-            reply, offer = self._handle(self.nodes[node], content, received)
+            reply, publication = self._handle(self.nodes[node], content, received)
             replies.append(reply)
-            if offer is not None:
-                offers[node] = offer
-        return replies, perf_counter() - began, offers
+            if publication is not None:
+                publications[node] = publication
+        return replies, perf_counter() - began, publications
 
     def _handle(self, node: PeerNode, content: RecordDict, received: Publications) -> tuple[RecordDict, Any]:
-        action, asked, arrays = unpack(content)
+        action, request, arrays = unpack(content)
         values: dict[str, Any] = {}
         vectors: Mapping[str, np.ndarray[Any, Any]] = {}
-        offer: Any = None
+        publication: Any = None
         match action:
             case "train":
-                values, clients, offer = node.train(asked["round"], arrays["clients"])
+                values, clients, publication = node.train(request["round"], arrays["clients"])
                 vectors = {"clients": clients}
             case "merge":
                 rows = MixingRows(**{field.name: arrays[field.name] for field in fields(MixingRows)})
-                values = node.merge(asked["round"], rows, (arrays["kept"], arrays["uses"]), received)
+                values = node.merge(request["round"], rows, (arrays["kept"], arrays["uses"]), received)
             case "total":
-                offer = node.sum_models()
+                publication = node.sum_models()
             case "judge":
                 values, vectors = node.evaluate_models(arrays["clients"], received)
-        return pack(action, {"node": node.index, **values}, **vectors), offer
+        return pack(action, {"node": node.index, **values}, **vectors), publication
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
-        mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
-        return {index: call_node_method(node, method, arguments[index]) for index, node in mine}
+        """Call `method` on this process's nodes that are keys of `arguments`, and return the results by node."""
+        return {i: call_node_method(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}

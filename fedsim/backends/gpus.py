@@ -1,4 +1,4 @@
-"""Decide how many hosts a GPU run has, and how much of a GPU each host gets."""
+"""Decide how many hosts (worker processes) a GPU run starts, and what fraction of a GPU each host gets."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _EPSILON = 1e-9  # 0.3 / 0.1 is slightly below 3
 
 @dataclass(frozen=True)
 class GpuPlacement:
-    """The hosts of a GPU run.
+    """How the hosts (worker processes) of a run are distributed over the GPUs.
 
     Attributes
     ----------
     hosts : the number of hosts, not counting those of `engine.classes`.
-    reserved : the GPUs that each host reserves from Ray.
-    share : the fraction of one GPU's memory that each host may plan to use.
-    idle : the number of GPUs that get no host.
+    reserved_gpus : the GPUs that each host reserves from Ray.
+    memory_fraction : the fraction of one GPU's memory that each host may plan to use.
+    idle_gpus : the number of GPUs that get no host.
     """
 
     hosts: int
@@ -33,7 +33,9 @@ class GpuPlacement:
 def count_fitting_hosts(
     machines: Sequence[Machine], gpus_per_host: float, resources: Mapping[str, float] | None = None
 ) -> int:
-    """Return how many hosts fit. A host cannot span two machines, and a fraction cannot span two GPUs.
+    """Return how many hosts (worker processes) fit on the given machines if each needs `gpus_per_host` GPUs.
+
+    A host cannot span two machines, and a fraction of a GPU cannot span two GPUs.
 
     >>> count_fitting_hosts([{"GPU": 2}], 0.6)
     2
@@ -46,7 +48,10 @@ def count_fitting_hosts(
     for machine in machines:
         gpus = floor(machine.get("GPU", 0))
         limits = [gpus * floor(1 / gpus_per_host + _EPSILON) if gpus_per_host < 1 else gpus // gpus_per_host]
-        limits += [machine.get("CPU", inf), *(machine.get(key, 0) / each for key, each in (resources or {}).items())]
+        limits += [
+            machine.get("CPU", inf),
+            *(machine.get(key, 0) / amount for key, amount in (resources or {}).items()),
+        ]
         total += floor(min(limits) + _EPSILON)
     return total
 
@@ -61,18 +66,18 @@ def place_hosts(
     class_hosts: int = 0,
     spread: bool = True,
 ) -> GpuPlacement:
-    """Place the hosts of a run on the GPUs of some machines.
+    """Decide how many hosts (worker processes) to start on the given machines, and how much GPU each reserves.
 
     Parameters
     ----------
     machines : the resources of each machine.
-    nodes : the nodes to run; there is at most one host for each.
+    nodes : the number of client groups. There is at most one host per group.
     hosts : the number of hosts, or None for as many as fit.
-    gpus_per_host : what each host needs, or 0 to divide the GPUs among the hosts.
+    gpus_per_host : the GPUs that each host needs, or 0 to divide the GPUs among the hosts.
     resources : other resources that each host needs.
-    class_hosts : further hosts, those of `engine.classes`, that need the same part of a GPU.
+    class_hosts : the number of additional hosts from `engine.classes`. They need the same fraction of a GPU.
     spread : whether a host may reserve more than `gpus_per_host`. Ray fills one GPU with fractions before it uses the
-        next, so hosts only spread over all GPUs if they reserve as much as there is room for.
+        next, so hosts only spread over all GPUs if they reserve the largest fraction that fits.
 
     Examples
     --------
@@ -84,9 +89,13 @@ def place_hosts(
     GpuPlacement(hosts=4, reserved=1.0, share=1.0, idle=4)
     """
     if hosts is None:
-        each = gpus_per_host or 1
+        host_gpus = gpus_per_host or 1
         hosts = max(
-            1, min(count_fitting_hosts(machines, each, resources), count_fitting_hosts(machines, each) - class_hosts)
+            1,
+            min(
+                count_fitting_hosts(machines, host_gpus, resources),
+                count_fitting_hosts(machines, host_gpus) - class_hosts,
+            ),
         )
     hosts = min(hosts, nodes)
     total = hosts + class_hosts

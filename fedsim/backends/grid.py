@@ -1,4 +1,7 @@
-"""The base classes of all back ends. Each is a grid: Flower's interface for sending messages to a set of nodes."""
+"""The base classes of all backends. Each backend is a Flower `Grid`, which sends the server's messages to nodes.
+
+A node is a fixed group of clients. A host is a process that trains the clients of one or more nodes.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ Work = Mapping[int, Task] | Sequence[Message]
 
 @dataclass(frozen=True)
 class SentWork:
-    """A handle for work that was sent, to pass to `collect`. `tasks` is None if it was sent as Flower messages."""
+    """A handle for a round's training tasks after they were sent. Pass it to `NodeGrid.collect` to get the replies.
+
+    `tasks` is None if the work was sent as Flower messages, whose ids are in `ids`.
+    """
 
     ids: Sequence[str] = ()
     tasks: Mapping[int, Task] | None = None
@@ -40,7 +46,7 @@ class SentWork:
 
 @dataclass(frozen=True)
 class CollectedReplies:
-    """The nodes' replies, and each host's working time (empty if there was no work).
+    """The replies to a round's training tasks, and the seconds that each host (worker process) spent on them.
 
     `seconds` is this run's share of the time, if the clients of several runs trained in one batch.
     """
@@ -51,12 +57,12 @@ class CollectedReplies:
 
 
 def as_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
-    """Return the replies typed as Flower messages. Use this only for work that was sent as Flower messages."""
+    """Declare for the type checker that all replies are Flower messages, because the requests were too."""
     return cast(Iterable[Message], replies)
 
 
 class FixedGrid(Grid):
-    """A Flower `TuningGrid` over `num_nodes` nodes that are always connected and have consecutive ids."""
+    """A Flower `Grid` with `num_nodes` simulated nodes that are always connected and have consecutive ids."""
 
     _run_id: ClassVar[int] = 1
 
@@ -69,11 +75,11 @@ class FixedGrid(Grid):
 
     @property
     def run(self) -> Run:
-        """Flower's description of the run."""
+        """The Flower `Run` object that this grid belongs to."""
         return self._run
 
     def set_run(self, run: Run) -> None:
-        """Replace Flower's description of the run."""
+        """Set the Flower `Run` object that this grid belongs to."""
         self._run = run
 
     def create_message(
@@ -83,20 +89,20 @@ class FixedGrid(Grid):
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the nodes that can be reached: all of them, or those of `available` when it is set."""
+        """Return the Flower ids of the available nodes. By default, all nodes are available."""
         nodes = range(self.num_nodes) if self.available is None else self.available
         return [FIRST_NODE_ID + node for node in nodes]
 
     def node_of(self, message: Message) -> int:
-        """Return the number of the node that a message is for."""
+        """Return the number of a message's destination node, counted from 0."""
         return message.metadata.dst_node_id - FIRST_NODE_ID
 
 
 class NodeGrid(FixedGrid):
-    """The grid of a run. It returns the replies in the order of the messages, once all of them have arrived.
+    """The base class of backends: it sends tasks to the nodes (groups of clients) and returns their replies in order.
 
-    It can also call the nodes' methods directly, for example to save the clients' memories. `notice` reports long waits
-    and lost hosts.
+    A grid can also call the nodes' methods directly, for example to save the clients' stored updates. The callback
+    `notice` reports long waits and lost worker processes.
     """
 
     near: ClassVar[bool] = False
@@ -106,6 +112,7 @@ class NodeGrid(FixedGrid):
         super().__init__(num_nodes)
         self.notice: Notice = notice or ignore_notice
         self.chosen = ""
+        """Why `engine.kind: auto` chose this backend. It is empty if the scenario names the backend."""
         self.device = "cpu"
         """Where the hosts compute: `cpu` or `cuda`."""
         self.emptied = False
@@ -118,17 +125,17 @@ class NodeGrid(FixedGrid):
         self._count = 0
 
     def send_work(self, work: Work) -> SentWork:
-        """Send a round's work to the nodes, without waiting for the replies."""
+        """Send a round's training tasks to the nodes, without waiting for the replies."""
         assert not isinstance(work, Mapping), "this grid accepts only Flower messages, not Task objects"
         return SentWork(list(self.push_messages(work)))
 
     def collect(self, sent: SentWork) -> CollectedReplies:
-        """Wait for the replies to the work that was sent, and return them with the hosts' timings."""
+        """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
         replies = self._collect_replies(sent.ids)
         return CollectedReplies(replies, dict(self.host_seconds) if replies else {})
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Send messages and return their ids."""
+        """Send Flower messages to their nodes without waiting, and return the message ids."""
         ids = []
         batch: dict[str, Message] = {}
         for message in messages:
@@ -143,63 +150,75 @@ class NodeGrid(FixedGrid):
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Wait for the replies to some messages; return them in the order of the ids."""
+        """Wait for the replies to the messages with the given ids, and return them in that order."""
         # Only fedsim's tasks are answered with a `Reply`.
         return cast(list[Message], self._collect_replies(message_ids))
 
     def _collect_replies(self, message_ids: Iterable[str]) -> list[Message | Reply]:
-        wanted = [message_id for message_id in message_ids if message_id in self._sent]
-        contents = self.gather(wanted)
-        found: list[Message | Reply] = []
-        for message_id in wanted:
+        sent_ids = [message_id for message_id in message_ids if message_id in self._sent]
+        contents = self.gather(sent_ids)
+        replies: list[Message | Reply] = []
+        for message_id in sent_ids:
             if message_id in contents:
-                asked, content = self._sent.pop(message_id), contents[message_id]
-                found.append(content if isinstance(content, Reply) else Message(content, reply_to=asked))
-        return found
+                request, content = self._sent.pop(message_id), contents[message_id]
+                replies.append(content if isinstance(content, Reply) else Message(content, reply_to=request))
+        return replies
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Send messages and wait for their replies."""
+        """Send Flower messages to their nodes, wait for all replies, and return them. `timeout` is ignored."""
         return self.pull_messages(self.push_messages(messages))
 
     @abstractmethod
     def submit(self, batch: dict[str, Message]) -> None:
-        """Start work on a batch of messages by id."""
+        """Start processing a batch of Flower messages, given by message id, without waiting for the replies."""
 
     @abstractmethod
     def gather(self, message_ids: Sequence[str]) -> Mapping[str, RecordDict | Reply]:
-        """Wait for the replies to some messages, and return their contents by id. Tasks may get a `Reply`."""
+        """Wait for the replies to the given messages, and return their contents by message id."""
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:
-        """Describe the back end for the run's summary."""
+        """Return the backend's name and settings, as written under `engine` in summary.json."""
 
     def place(self) -> dict[str, Any]:
-        """Describe where the run trains: the back end, the device and, for `engine.kind: auto`, why it was chosen."""
+        """Describe where the run trains: the backend, the device and, for `engine.kind: auto`, why it was chosen."""
         return {**self.describe(), "device": self.device, **({"chosen": self.chosen} if self.chosen else {})}
 
     def device_name(self) -> str:
-        """Return `cpu`, or the model names of the hosts' GPUs."""
+        """Return `cpu`, or the model names of the GPUs on which the clients train."""
         return gpu.get_gpu_name() if self.device == "cuda" else "cpu"
 
     @abstractmethod
     def close(self) -> None:
-        """Release everything."""
+        """Stop the backend's worker processes and release its shared memory."""
 
     @abstractmethod
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on each node that is a key of `arguments`. Return the results in ascending node order."""
+        """Call `method` on the nodes (groups of clients) that are the keys of `arguments`, each with its own arguments.
+
+        Return the results by node, in ascending node order.
+        """
 
     def one_node_per_host(self) -> list[int]:
-        """Return one node of each host, to call every host once. The list is empty if hosts cannot evaluate."""
+        """Return one node of each worker process, so that `call_nodes` can reach every process once.
+
+        The list is empty if this backend cannot evaluate models in its workers.
+        """
         return []
 
     def check_not_emptied(self, method: str) -> None:
-        """Raise HostLostError for any call except `restore` after a host lost its state, so that none is saved."""
+        """Raise HostLostError if a worker was lost with its clients' state, unless `method` is `restore`.
+
+        This keeps a checkpoint from being saved with incomplete state.
+        """
         if self.emptied and method != "restore":
             raise HostLostError(f"cannot call {method}: a host was lost, and its state is not restored yet")
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Recompute the weighted sum of all clients' stored vectors called `name`, adding the nodes in order."""
+        """Recompute the weighted sum of all clients' stored vectors called `name`, to check the server's running sum.
+
+        The nodes' partial sums are added in node order.
+        """
         parts = self.call_nodes("audit", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])
         for part in parts.values():
@@ -207,11 +226,11 @@ class NodeGrid(FixedGrid):
         return total
 
     def replace_lost(self) -> None:
-        """Replace the lost hosts with new, empty ones, and drop all pending work."""
+        """Replace the worker processes that have died with new ones without client state, and drop all pending work."""
 
     def limit_waiting(self, limit_s: float) -> None:
-        """From now on, wait at most `limit_s` seconds for any host."""
+        """Limit every later wait for a worker process to `limit_s` seconds."""
 
 
 def ignore_notice(text: str, kind: str = "waiting", host: str | None = None, round: int | None = None) -> None:
-    """Discard a message about a long wait or a lost host. This is the default `Notice` callback."""
+    """Discard a message about a long wait or a lost worker process. This is the default notice callback."""

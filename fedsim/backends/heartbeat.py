@@ -1,4 +1,7 @@
-"""Distinguish a frozen host from a slow machine. Health checks import this module, so it must not load PyTorch."""
+"""Use heartbeats to distinguish a frozen worker process from a slow machine.
+
+Health checks import this module, so it must not load PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ PATIENCE_S = 10.0
 
 
 class SilenceTimer:
-    """Measures how long a host has sent no heartbeat while the driver was checking for one.
+    """Measures the time since a worker process last sent a heartbeat to the driver (the main process).
 
     A long gap between two checks counts only as one heartbeat interval. The driver did not run during that gap, for
     example because the job was suspended or the machine was swapping, so the host may not have run either.
@@ -22,7 +25,7 @@ class SilenceTimer:
         self._silent_s = 0.0
 
     def record_check(self, *, heartbeat: bool) -> float:
-        """Record whether a check found a new heartbeat, and return the seconds of silence."""
+        """Record whether a new heartbeat has arrived, and return the seconds since the last heartbeat."""
         before, self._checked = self._checked, time.monotonic()
         self._silent_s = 0.0 if heartbeat else self._silent_s + min(self._checked - before, HEARTBEAT_S)
         return self._silent_s

@@ -1,6 +1,7 @@
-"""A host runs one or more nodes: in the driver process, in a worker process, or in a Ray actor.
+"""The `Host` class, which trains the clients of one process: the main process, a worker process or a Ray actor.
 
-All back ends use this class, so that their results are bitwise identical.
+A host runs one or more nodes, which are fixed groups of clients. All backends use this class, so that their results are
+bitwise identical.
 """
 
 from __future__ import annotations
@@ -48,15 +49,15 @@ Publications = Mapping[int, Any]
 
 @dataclass(frozen=True)
 class HostPlan:
-    """The picklable settings that a host needs to run its nodes. The data is sent separately.
+    """The picklable settings that a worker process needs to train its clients. The data is sent separately.
 
     Attributes
     ----------
-    memory : the number format of the vectors that clients store; None if they store none.
-    memories : the names of these vectors.
-    halves : the client-side hooks of the rule and of its drift correction.
-    peers : the gossip settings, in a gossip run.
-    foreign : the user's custom local training, if any.
+    memory_dtype : the number format of the vectors that clients keep between rounds; None if they keep none.
+    memory_names : the names of these vectors.
+    client_hooks : the client-side hooks of the aggregation rule and of its drift correction.
+    gossip : the settings of decentralized training, if any.
+    custom_training : the user's custom local training, if any.
     uplink : how clients compress what they send.
     deterministic : the value of `engine.deterministic`.
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
@@ -90,14 +91,14 @@ class HostPlan:
 
 
 class Host:
-    """The nodes of one host, which share a trainer."""
+    """Trains the clients of one process. The clients are divided into nodes (fixed groups), which share one trainer."""
 
     def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
         numerics.pin_numerics()  # MKL fixes its code path at the first matrix product, so this must come first.
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data
-        self._proximal: dict[float, Trainer] = {}
+        self._trainers_by_mu: dict[float, Trainer] = {}
         self.streams = LaneBatcher()
         self.trainer = self._build_trainer(plan.work)
         device, kernel = ArrayDevice(plan.device), self.trainer.plan.kernel
@@ -131,7 +132,10 @@ class Host:
         return create_trainer(plan.model, work, self._data, plan.seed, plan.device, loss, plan.foreign, plan.personal)
 
     def _create_node_trainer(self, node: int) -> Trainer:
-        """Return the host's trainer. Under personalization, each node gets its own store for the clients' states."""
+        """Return the trainer for a node.
+
+        With personalization, it has a separate store for the node's personal models.
+        """
         if not isinstance(self.trainer, PersonalTrainer):
             return self.trainer
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{PERSONAL}.rows"
@@ -144,12 +148,15 @@ class Host:
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
     def create_memories(self, node: int) -> dict[str, Memory]:
-        """Create a node's empty stores for its clients' vectors (such as their last updates), by name."""
+        """Create empty stores, by name, for the vectors that a node's clients keep between rounds."""
         plan, size = self.plan, self.trainer.layout.size
         if plan.memory is None:
             return {}
-        stems = {name: f"node-{node}" if name == DELTA else f"node-{node}.{name}" for name in plan.memories}
-        paths = {name: plan.memory_folder and plan.memory_folder / f"{stem}.rows" for name, stem in stems.items()}
+        file_names = {name: f"node-{node}" if name == DELTA else f"node-{node}.{name}" for name in plan.memories}
+        paths = {
+            name: plan.memory_folder and plan.memory_folder / f"{file_name}.rows"
+            for name, file_name in file_names.items()
+        }
         create = partial(Memory, size, plan.memory, seed=plan.seed, device=self.device)
         return {name: create(path, name=name) for name, path in paths.items()}
 
@@ -159,10 +166,10 @@ class Host:
         from fedsim.backends import records
 
         if not records.is_task(content):
-            return self._handle_stock(node, content)
+            return self._handle_flower_instruction(node, content)
         return records.encode_reply(self.nodes[node].train(records.decode_task(content)))
 
-    def _handle_stock(self, client: int, content: RecordDict) -> RecordDict:
+    def _handle_flower_instruction(self, client: int, content: RecordDict) -> RecordDict:
         """Train one client for a built-in Flower strategy, and return its model or its failure. Client i is node i."""
         from fedsim.backends import stock_messages
         from fedsim.backends.flower.app_work import AppWork
@@ -170,7 +177,7 @@ class Host:
         layout = self.trainer.layout
         instruction = stock_messages.decode(content, layout)
         states = self.nodes[client].states
-        begins = None if states is None else CustomWorkInputs(states.open(instruction.round))
+        custom_inputs = None if states is None else CustomWorkInputs(states.open(instruction.round))
         trainer, limit = self._get_trainer(instruction.proximal_mu), self.plan.work.timeout_s
         personal = self.nodes[client].memories.get(PERSONAL)
         if personal is not None and isinstance(trainer, PersonalTrainer):
@@ -178,7 +185,13 @@ class Host:
             trainer = trainer.with_memory(personal)
         params = self.device.put_cached("model", instruction.params)
         delivery = UpdateDelivery(
-            trainer, self.plan.faults, params, np.array([client]), instruction.round, timeout_s=limit, foreign=begins
+            trainer,
+            self.plan.faults,
+            params,
+            np.array([client]),
+            instruction.round,
+            timeout_s=limit,
+            foreign=custom_inputs,
         )
         delivered: list[LaneResult] = []
         failures = delivery.run(delivered.append).failures
@@ -198,27 +211,35 @@ class Host:
         return stock_messages.encode(layout, instruction, delta, int(examples), float(lane.losses[0]), buffers)
 
     def _get_trainer(self, proximal_mu: float | None) -> Trainer:
-        """Return a trainer for the mu that FedProx sent in its message. None means the scenario's value."""
+        """Return a trainer with the proximal coefficient mu that Flower's FedProx sent.
+
+        None means the scenario's mu.
+        """
         if proximal_mu is None or proximal_mu == self.plan.work.proximal_mu:
             return self.trainer
-        if proximal_mu not in self._proximal:
-            self._proximal[proximal_mu] = self._build_trainer(replace(self.plan.work, proximal_mu=proximal_mu))
-        return self._proximal[proximal_mu]
+        if proximal_mu not in self._trainers_by_mu:
+            self._trainers_by_mu[proximal_mu] = self._build_trainer(replace(self.plan.work, proximal_mu=proximal_mu))
+        return self._trainers_by_mu[proximal_mu]
 
-    def train_single_client(self, node: int, asked: Task | RecordDict, client: int) -> None:
-        """Train one client on its own and discard the result, to find out whether that client crashes the host."""
-        self.nodes[node].train_single_client(asked if isinstance(asked, Task) else _decode_task(asked), client)
+    def train_single_client(self, node: int, request: Task | RecordDict, client: int) -> None:
+        """Train one client on its own and discard the result, to find out whether that client crashes the process."""
+        if not isinstance(request, Task):
+            from fedsim.backends import records
+
+            request = records.decode_task(request)
+        self.nodes[node].train_single_client(request, client)
 
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[Publications] = ()
     ) -> tuple[list[Any], float, Publications]:
-        """Handle a round's calls in node order. Return the replies, the seconds taken, and empty `Publications`.
+        """Run a round's (node, request) pairs in node order, and return the replies and the seconds taken.
 
-        A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
+        A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`. The third value is
+        always empty: only the host for gossip publishes models to other hosts.
         """
         began = perf_counter()
         calls = sorted(calls, key=lambda call: call[0])  # The sums must not depend on the order of arrival.
-        if all(isinstance(asked, Task) for _, asked in calls):
+        if all(isinstance(request, Task) for _, request in calls):
             return self._train_tasks(calls), perf_counter() - began, {}
         from fedsim.backends import pickling, records
 
@@ -229,17 +250,10 @@ class Host:
         return [records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
 
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
-        turns = [self.nodes[node].begin_task(task) for node, task in tasks]
+        started = [self.nodes[node].begin_task(task) for node, task in tasks]
         # Train the lanes of all nodes in one pass; each node then sums its own results.
-        return list(finish_tasks(turns, self.streams.train(collect_lanes(turns))))
+        return list(finish_tasks(started, self.streams.train(collect_lanes(started))))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
-        mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
-        return {index: call_node_method(node, method, arguments[index]) for index, node in mine}
-
-
-def _decode_task(content: RecordDict) -> Task:
-    from fedsim.backends import records
-
-    return records.decode_task(content)
+        """Call `method` on this process's nodes that are keys of `arguments`, and return the results by node."""
+        return {i: call_node_method(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}

@@ -1,4 +1,4 @@
-"""Create the right kind of host for a run's settings."""
+"""Create the object that trains the clients of one process, on the CPU or a GPU."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host | PeerHost:
-    """Return a host for the given nodes: a `PeerHost` for gossip, otherwise a `Host`.
+    """Return the object that trains the given nodes (groups of clients): a `PeerHost` for gossip, otherwise a `Host`.
 
     Raises
     ------
@@ -25,7 +25,7 @@ def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host 
     """
     if plan.device == "cpu":
         with gpu.hiding_gpus_on_cpu(plan.device):  # a Flower app may choose its device when it is imported
-            return _create(plan, data, nodes)
+            return _instantiate_host(plan, data, nodes)
     gpu.require_cuda()
     with gpu.explaining_gpu_errors("while loading the model and the data"):
         numerics.configure_gpu(deterministic=plan.deterministic)
@@ -36,10 +36,10 @@ def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host 
         if task is not None:
             metrics = task.metrics and tuple(on_device(metric, plan.device) for metric in task.metrics)
             task = replace(task, loss=on_device(task.loss, plan.device), metrics=metrics)
-        return _create(replace(plan, work=work, task=task), data, nodes)
+        return _instantiate_host(replace(plan, work=work, task=task), data, nodes)
 
 
-def _create(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host | PeerHost:
+def _instantiate_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host | PeerHost:
     if plan.peers is None:
         return Host(plan, data, nodes)
     from fedsim.backends.gossip_host import PeerHost  # loads Flower, which other worker processes do not need

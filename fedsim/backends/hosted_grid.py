@@ -1,8 +1,8 @@
-"""The base class of the grids whose nodes run in host processes. Each host gets one call per round and replies once.
+"""The base class of the backends that train clients in hosts: worker processes or Ray actors.
 
-Results must be bitwise identical to those of the serial grid. Hosts therefore run the same `Host` class, replies hold
-one sum per node, and nothing depends on the order in which replies arrive. A subclass provides a `HostBackend`, which
-starts the hosts and sends calls to them.
+Each host gets one call per round and replies once. Results must be bitwise identical to those of the serial backend.
+Hosts therefore run the same `Host` class, replies hold one sum per node (group of clients), and nothing depends on the
+order in which replies arrive. A subclass provides a `HostBackend`, which starts the hosts and sends calls to them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ HUNG_S = 20.0
 
 
 class LostError(Exception):
-    """A host can no longer reply. `kind` is `host-lost`, `out-of-memory`, `hung` or `timeout`."""
+    """A worker process can no longer reply. `kind` is the reason: `host-lost`, `out-of-memory`, `hung` or `timeout`."""
 
     def __init__(self, kind: str, text: str) -> None:
         self.kind = kind
@@ -40,7 +40,10 @@ class LostError(Exception):
 
 @dataclass
 class NodeJob:
-    """One host's work for one round. Each call is a node, its task or message, and any extra values of the grid."""
+    """The work that one host (worker process) does in one round.
+
+    Each item of `calls` is a tuple of a node, its task or Flower message, and any extra values that the backend needs.
+    """
 
     host: int
     round: int
@@ -49,24 +52,24 @@ class NodeJob:
     reference: Any = None
 
     def iterate_task_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
-        """Return each call that holds a fedsim task, together with the task's clients."""
+        """Return this job's calls that hold training tasks, each with the ids of the clients that it trains."""
         return [(call, records.clients(call[1])) for call in self.calls if records.is_task(call[1])]
 
 
 class HostBackend(Protocol):
-    """Starts, calls and replaces the hosts of a run."""
+    """The interface for starting, calling and replacing the hosts (worker processes or Ray actors) of a run."""
 
     limit_s: float | None
     training: str
 
     def name(self, host: int) -> str:
-        """Return a host's name for log messages."""
+        """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""
 
     def call(self, host: int, method: str, *arguments: Any) -> Any:
-        """Start a call and return a reference to wait on."""
+        """Start a method call in a worker process, and return a reference to pass to `wait`."""
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for a call's result. The result may be valid only until the host's next call.
+        """Wait for the result of a call to a worker process. Its arrays may be overwritten by the worker's next call.
 
         Raises
         ------
@@ -76,21 +79,21 @@ class HostBackend(Protocol):
         """
 
     def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
-        """Like `wait`, but the result stays valid after the host's next call."""
+        """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
 
     def replace(self, host: int) -> None:
-        """Kill a host if it is still running, and start a new one with empty state."""
+        """Kill a worker process if it is still running, and start a new one without client state."""
 
     def close(self) -> None:
-        """End all hosts."""
+        """Stop all worker processes."""
 
     @property
     def machines(self) -> int:
-        """The number of machines on which the hosts run."""
+        """The number of machines on which the worker processes run."""
 
 
 def host_name(host: int, nodes: Sequence[int]) -> str:
-    """Return a host's name for log messages.
+    """Return the name of a host (worker process) for log messages, with the nodes that it runs.
 
     >>> host_name(1, [1, 3])
     'host-1 (nodes 1, 3)'
@@ -99,7 +102,7 @@ def host_name(host: int, nodes: Sequence[int]) -> str:
 
 
 def suggest_memory_savings(plan: HostPlan, hosts: int) -> str:
-    """Return a hint that lists the scenario keys that reduce a host's memory use."""
+    """Return advice for an out-of-memory error: the scenario keys that reduce the memory use of a worker process."""
     work = plan.work
     parts = [f"engine.hosts (now {hosts})", f"client.lane (now {work.lane})"]
     parts += [f"client.lane_bytes (now {work.lane_bytes})"] if work.lane_bytes else []
@@ -108,7 +111,9 @@ def suggest_memory_savings(plan: HostPlan, hosts: int) -> str:
 
 
 def assign_nodes(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
-    """Assign nodes to hosts in descending order of predicted cost, each to the host with the lowest load so far.
+    """Assign nodes (groups of clients) to hosts (worker processes) so that the hosts' loads are balanced.
+
+    The nodes are taken in descending order of predicted cost. Each goes to the host with the lowest load so far.
 
     >>> assign_nodes({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
     [[0], [1, 2, 3]]
@@ -124,7 +129,7 @@ def assign_nodes(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
 
 
 class HostedGrid(NodeGrid):
-    """A grid whose nodes run in host processes. A lost host is always replaced, never reused.
+    """A backend that trains the nodes (groups of clients) in hosts (worker processes), and replaces hosts that fail.
 
     Parameters
     ----------
@@ -157,11 +162,14 @@ class HostedGrid(NodeGrid):
         pickling.register()
         self.timeout_s = timeout_s
         self.stateful = stateful
-        others = tuple(sorted(costs.keys() - {node for kind in classes for node in kind.nodes}))
+        others = tuple(sorted(costs.keys() - {node for host_class in classes for node in host_class.nodes}))
         shared = HostClass(nodes=others, hosts=min(hosts, len(others)), resources=resources or {})
         self._classes = [shared, *classes]
-        assigned = [assign_nodes({node: costs[node] for node in kind.nodes}, kind.hosts) for kind in self._classes]
-        self._class_of = [kind for kind in self._classes for _ in range(kind.hosts)]
+        assigned = [
+            assign_nodes({node: costs[node] for node in host_class.nodes}, host_class.hosts)
+            for host_class in self._classes
+        ]
+        self._class_of = [host_class for host_class in self._classes for _ in range(host_class.hosts)]
         self.nodes_of = [nodes for nodes_of in assigned for nodes in nodes_of]
         self.predict = None if stateful else predict
         self.host_of = {node: host for host, nodes in enumerate(self.nodes_of) for node in nodes}
@@ -174,24 +182,24 @@ class HostedGrid(NodeGrid):
 
     @property
     def held_by(self) -> list[list[int]]:
-        """The nodes that each host must be able to run: its own, or all of its class if nodes are reassigned."""
-        return self.nodes_of if self.predict is None else [sorted(kind.nodes) for kind in self._class_of]
+        """For each worker process, the nodes (groups of clients) that it may be asked to train."""
+        return self.nodes_of if self.predict is None else [sorted(host_class.nodes) for host_class in self._class_of]
 
     @property
     def resources(self) -> list[Mapping[str, float]]:
-        """The resources that each host reserves on its machine."""
-        return [kind.resources for kind in self._class_of]
+        """The resources, such as custom Ray resources, that each worker process reserves on its machine."""
+        return [host_class.resources for host_class in self._class_of]
 
     @abstractmethod
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
-        """Build one job for each host. `shares` maps a host to (round, {key: (node, task or message)})."""
+        """Build one job for each worker process. `shares` maps a worker to (round, {key: (node, task or message)})."""
 
     @abstractmethod
     def send(self, job: NodeJob) -> Any:
-        """Send a job to its host and return a reference to wait on."""
+        """Send a job to its worker process, and return a reference with which to wait for the result."""
 
     def send_all(self, jobs: Sequence[NodeJob]) -> None:
-        """Send all jobs of a round."""
+        """Send all jobs of a round to their worker processes, without waiting for the results."""
         for job in jobs:
             job.reference = self.send(job)
 
@@ -200,64 +208,66 @@ class HostedGrid(NodeGrid):
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
-        """Unpack a host's answer into replies, seconds and published models. Raise LostError if it is unreadable."""
+        """Unpack a worker's result into (replies, seconds, published gossip models).
+
+        Raise LostError if it is unreadable.
+        """
         return answer
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Send each host its share of the messages in one call."""
+        """Send each worker process the Flower messages for its nodes, in one call."""
         rounds = [int(message.metadata.group_id or 0) for message in batch.values()]  # a message's group is its round
         self.hand_out(
             max(rounds, default=0), {key: (self.node_of(message), message.content) for key, message in batch.items()}
         )
 
     def hand_out(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
-        """Assign a round's work, {key: (node, task or message)}, to hosts and send it."""
+        """Assign a round's work, given as {key: (node, task or message)}, to worker processes and send it."""
         host_of = self.assign_work(work.values())
-        self.dispatch_to_hosts(round, {key: (host_of[node], node, asked) for key, (node, asked) in work.items()})
+        self.dispatch_to_hosts(round, {key: (host_of[node], node, request) for key, (node, request) in work.items()})
 
     def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
-        """Send a round's work, {key: (host, node, task or message)}, to the given hosts."""
+        """Send a round's work, given as {key: (host, node, task or message)}, to the worker processes that it names."""
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
-        for key, (host, node, asked) in work.items():
-            shares.setdefault(host, {})[key] = (node, asked)
+        for key, (host, node, request) in work.items():
+            shares.setdefault(host, {})[key] = (node, request)
         self._jobs.update({job.host: job for job in self.pack({h: (round, shares[h]) for h in sorted(shares)})})
         for job in self._jobs.values():
             self._mark_crashed(job)
         self.send_all([*self._jobs.values()])
 
     def assign_work(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
-        """Return the host of each node for this round: its fixed host, or one chosen by the cost of its task."""
+        """Return the worker process of each node in this round: a fixed one, or one chosen to balance the load."""
         if self.predict is None:
             return self.host_of
-        costs = {node: self.predict(node, asked) for node, asked in work}
+        costs = {node: self.predict(node, request) for node, request in work}
         host_of: dict[int, int] = {}
         first = 0
-        for kind in self._classes:
+        for host_class in self._classes:
             assigned = enumerate(
-                assign_nodes({node: costs[node] for node in kind.nodes if node in costs}, kind.hosts), first
+                assign_nodes({node: costs[node] for node in host_class.nodes if node in costs}, host_class.hosts), first
             )
             host_of |= {node: host for host, nodes in assigned for node in nodes}
-            first += kind.hosts
+            first += host_class.hosts
         return host_of
 
     def _mark_crashed(self, job: NodeJob) -> None:
-        """Mark the clients that crashed their host in this round, so that their nodes skip them."""
-        struck = self._crashed.get(job.round)
-        if struck:
-            marked = [(node, records.mark_clients_failed(asked, struck), *more) for node, asked, *more in job.calls]
-            job.calls = marked
+        """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
+        crashed = self._crashed.get(job.round)
+        if crashed:
+            job.calls = [(node, records.mark_clients_failed(task, crashed), *more) for node, task, *more in job.calls]
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Collect the replies of all hosts. If a stateless host is lost, send its job to the replacement."""
+        """Wait for the replies of all worker processes. If a worker without client state is lost, retry its job."""
         contents: dict[str, RecordDict] = {}
         seconds: dict[str, float] = {}
         published: list[Any] = []
         for host in sorted(self._jobs):
             job = self._jobs[host]
-            replies, taken, references = self._collect(job)
+            replies, host_seconds, references = self._collect(job)
             published += references
             contents.update(zip(job.keys, replies, strict=True))
-            seconds[f"host-{host}"] = taken
+            seconds[f"host-{host}"] = host_seconds
         self.served = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
         self._jobs.clear()
         self.host_seconds, self.published = seconds, published
@@ -279,13 +289,16 @@ class HostedGrid(NodeGrid):
                 job.reference = self.send(job)
 
     def _compute_time_limit(self, job: NodeJob) -> float | None:
-        """Return a job's time limit, which lets the host time out slow clients itself: by batch, then one by one."""
+        """Return the time limit of a job in seconds, or None without `client.timeout_s`.
+
+        The limit leaves the worker enough time to time out slow clients itself: first in batches, then one by one.
+        """
         if self.timeout_s is None or not job.iterate_task_clients():
             return None
         return GRACE_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.iterate_task_clients())
 
     def _replace_host(self, job: NodeJob, lost: LostError) -> None:
-        """Replace a lost host. If it is lost repeatedly, search for the clients that cause it.
+        """Replace a lost worker process. If it is lost repeatedly, search for the clients that crash it.
 
         Raises
         ------
@@ -302,25 +315,25 @@ class HostedGrid(NodeGrid):
         # A timeout would happen again on a retry, so search for its cause at once.
         if attempts < ATTEMPTS and lost.kind != "timeout":
             return
-        found = self._find_culprits(job)
-        for client, (kind, text) in found.items():
+        culprits = self._find_crashing_clients(job)
+        for client, (kind, text) in culprits.items():
             self._report_notice(f"client {client}: {kind}: {text}", "culprit", job)
-        if not found and attempts >= ATTEMPTS:
+        if not culprits and attempts >= ATTEMPTS:
             error = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
-            who = (
+            client_list = (
                 ", ".join(str(client) for _, clients in job.iterate_task_clients() for client in clients)
                 or "all of its nodes"
             )
-            text = f"round {job.round}: a host was lost {attempts} times while it trained clients {who}: {lost}"
+            text = f"round {job.round}: a host was lost {attempts} times while it trained clients {client_list}: {lost}"
             raise error(text) from lost
-        if found:
+        if culprits:
             self._losses[job.host, job.round] = 0  # The remaining clients get all attempts again.
             # Stored by round, so that a round that is repeated after a rollback skips the same clients.
-            self._crashed.setdefault(job.round, {}).update(found)
+            self._crashed.setdefault(job.round, {}).update(culprits)
 
-    def _find_culprits(self, job: NodeJob) -> dict[int, tuple[str, str]]:
-        """Train a job's clients one by one as a trial, and return those that crash the host or time out."""
-        found: dict[int, tuple[str, str]] = {}
+    def _find_crashing_clients(self, job: NodeJob) -> dict[int, tuple[str, str]]:
+        """Train a job's clients one by one as a trial, and return those that crash the worker process or time out."""
+        culprits: dict[int, tuple[str, str]] = {}
         limit = None if self.timeout_s is None else GRACE_S + self.timeout_s
         for call, clients in job.iterate_task_clients():
             for client in clients.tolist():
@@ -328,23 +341,19 @@ class HostedGrid(NodeGrid):
                 try:
                     self.hosts.wait(reference, job.host, f"train client {client} alone", limit)
                 except LostError as lost:
-                    slow = lost.kind in ("timeout", "hung")
-                    found[client] = (
-                        (
-                            "timeout",
-                            f"took longer than {self.timeout_s} s (client.timeout_s), and its host had to be killed",
-                        )
-                        if slow
-                        else ("host", f"its host died {ATTEMPTS + 1} times while training it: {lost}")
-                    )
+                    if lost.kind in ("timeout", "hung"):
+                        text = f"took longer than {self.timeout_s} s (client.timeout_s), and its host had to be killed"
+                        culprits[client] = "timeout", text
+                    else:
+                        culprits[client] = "host", f"its host died {ATTEMPTS + 1} times while training it: {lost}"
                     self.hosts.replace(job.host)  # The next client needs a running host.
-        return found
+        return culprits
 
     def _report_notice(self, text: str, kind: str, job: NodeJob) -> None:
         self.notice(text, kind=kind, host=f"host-{job.host}", round=job.round)
 
     def replace_lost(self) -> None:
-        """Wait for the hosts to finish their outstanding jobs, and replace those that cannot."""
+        """Wait for the worker processes to finish their pending jobs, and replace those that have died or frozen."""
         self.emptied = self.stateful
         self.published = []
         jobs, self._jobs = self._jobs, {}
@@ -362,7 +371,10 @@ class HostedGrid(NodeGrid):
         self._lost.clear()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the nodes on all hosts in parallel. If a stateless host is lost, replace it and retry."""
+        """Call a method of the nodes in all worker processes in parallel, and return the results by node.
+
+        If a worker without client state is lost, it is replaced and the call is retried.
+        """
         self.check_not_emptied(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_of]
         # Start all calls before waiting for the first.
@@ -371,12 +383,11 @@ class HostedGrid(NodeGrid):
         for host, reference in enumerate(calls):
             for attempt in range(1, ATTEMPTS + 1):
                 try:
-                    # Use `wait_and_copy`, because these results must stay valid during later calls.
                     results.update(self.hosts.wait_and_copy(reference, host, method))
                     break
                 except LostError as lost:
                     self.notice(str(lost), kind=lost.kind, host=f"host-{host}")
-                    # After `hurry` the run is ending, and a new host would have nothing to save.
+                    # With a wait limit, the run is ending, and a new host would have nothing to save.
                     if self.stateful or attempt == ATTEMPTS or self.hosts.limit_s is not None:
                         self._lost.add(host)
                         raise HostLostError(f"{lost}, during {method}") from lost
@@ -386,15 +397,15 @@ class HostedGrid(NodeGrid):
         return dict(sorted(results.items()))
 
     def one_node_per_host(self) -> list[int]:
-        """Return the first node of each host."""
+        """Return the first node (group of clients) of each worker process."""
         return [nodes[0] for nodes in self.nodes_of if nodes]
 
     def limit_waiting(self, limit_s: float) -> None:
-        """Limit every later wait for a host to `limit_s` seconds."""
+        """Limit every later wait for a worker process to `limit_s` seconds."""
         self.hosts.limit_s = limit_s
 
     def describe(self) -> dict[str, Any]:
-        """Describe the hosts, their nodes and the training kernel."""
+        """Return the backend's name, the nodes of each worker process and the training method, for summary.json."""
         return {
             "kind": self.kind,
             "nodes": self.num_nodes,
@@ -404,7 +415,7 @@ class HostedGrid(NodeGrid):
         }
 
     def device_name(self) -> str:
-        """Return `cpu`, or the model names of the hosts' GPUs."""
+        """Return `cpu`, or the model names of the GPUs on which the clients train."""
         if self.device == "cpu":
             return "cpu"
         calls = [self.hosts.call(host, "get_gpu_name") for host in range(len(self.nodes_of))]
@@ -413,5 +424,5 @@ class HostedGrid(NodeGrid):
         )
 
     def close(self) -> None:
-        """End the hosts."""
+        """Stop all worker processes."""
         self.hosts.close()

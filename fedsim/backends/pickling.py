@@ -12,26 +12,26 @@ from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-_KINDS: tuple[type[Any], ...] = (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)
+_RECORD_TYPES: tuple[type[Any], ...] = (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)
 
 
-def _rebuild_object(kind: int, content: dict[str, Any]) -> Any:
-    record = _KINDS[kind]()
+def _rebuild_record(kind: int, content: dict[str, Any]) -> Any:
+    record = _RECORD_TYPES[kind]()
     record.__dict__["_data"].update(content)
     return record
 
 
 def _reduce_record(record: Any) -> tuple[Any, ...]:
-    return _rebuild_object, (_KINDS.index(type(record)), dict(record.__dict__["_data"]))
+    return _rebuild_record, (_RECORD_TYPES.index(type(record)), dict(record.__dict__["_data"]))
 
 
 def register() -> None:
-    """Use the fast pickling in this process. Other processes can unpickle the records without calling this.
+    """Make this process pickle Flower's records by their contents only, which is faster. Any process can unpickle them.
 
     >>> import pickle
     >>> register()
-    >>> pickle.loads(pickle.dumps(RecordDict({"told": ConfigRecord({"round": 3})})))["told"]["round"]
+    >>> pickle.loads(pickle.dumps(RecordDict({"config": ConfigRecord({"round": 3})})))["config"]["round"]
     3
     """
-    for kind in _KINDS:
+    for kind in _RECORD_TYPES:
         copyreg.pickle(kind, _reduce_record)

@@ -1,4 +1,4 @@
-"""Convert tasks and replies to and from Flower records. Ids and coefficients are raw bytes, which keeps them exact."""
+"""Convert training tasks and replies to and from Flower records. Ids and coefficients are sent as exact raw bytes."""
 
 from __future__ import annotations
 
@@ -29,159 +29,163 @@ WORDS = "words"
 RAW = "raw"
 
 
-def build_model_record(given: ArrayRecord, order: Order) -> ArrayRecord:
-    """Return the record of a round's large arrays: the model parameters and the vectors sent to all clients."""
+def build_model_record(params_record: ArrayRecord, order: Order) -> ArrayRecord:
+    """Return a Flower record with the model parameters and any other vectors that all clients receive in a round."""
     if not order.shared:
-        return given
-    shared = {SHARED + name: one for name, one in order.shared.items()}
-    return arrays.record(**{PARAMS: given[PARAMS].numpy(), **shared})
+        return params_record
+    shared = {SHARED + name: array for name, array in order.shared.items()}
+    return arrays.record(**{PARAMS: params_record[PARAMS].numpy(), **shared})
 
 
 def build_versions_record(task: Task) -> ArrayRecord:
-    """Return the record of an asynchronous step's large arrays: each model version and the vectors sent with it."""
+    """Return a Flower record for asynchronous training, with each model version in use and the vectors sent with it."""
     assert task.buffered is not None
-    found = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
+    versions = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
     for version, order in task.buffered.orders.items():
-        found |= {f"{VERSION}{version}:{name}": one for name, one in order.shared.items()}
-    return arrays.record(**{PARAMS: task.params, **found})
+        versions |= {f"{VERSION}{version}:{name}": array for name, array in order.shared.items()}
+    return arrays.record(**{PARAMS: task.params, **versions})
 
 
-def _decode_buffered_work(words: Mapping[str, Any], model: Any) -> BufferedWork:
+def _decode_buffered_work(header: Mapping[str, Any], model: Any) -> BufferedWork:
     orders = {
         version: Order({name: model[f"{VERSION}{version}:{name}"].numpy() for name in names}, {}, pull, rate)
-        for version, names, pull, rate in words["orders"]
+        for version, names, pull, rate in header["orders"]
     }
-    models = {version: model[f"{VERSION}{version}"].numpy() for version in words["versions"]}
-    arrivals, ahead = (tuple(map(Assignment._make, words[key])) for key in ("arrivals", "ahead"))
+    models = {version: model[f"{VERSION}{version}"].numpy() for version in header["versions"]}
+    arrivals, ahead = (tuple(map(Assignment._make, header[key])) for key in ("arrivals", "ahead"))
     return BufferedWork(arrivals, ahead, models, orders)
 
 
 def encode_task(task: Task, model: Any) -> RecordDict:
-    """Encode a task as records. `model` is the round's `ArrayRecord`, which the messages of all nodes share."""
-    words: dict[str, Any] = {
+    """Encode a training task as Flower records. `model` is the round's `ArrayRecord`, which all messages share."""
+    header: dict[str, Any] = {
         "round": task.round,
         "attempt": task.attempt,
         "remember": task.remember,
-        "sums": [[name, *asked.options] for name, asked in task.sums.items()],
+        "sums": [[name, *sum_request.options] for name, sum_request in task.sums.items()],
     }
     # The ids come first, where `clients` expects them.
     columns: list[npt.NDArray[Any]] = [task.clients.astype(np.int64, copy=False)]
-    for asked in task.sums.values():
-        columns += asked.coefficients
+    for sum_request in task.sums.values():
+        columns += sum_request.coefficients
     if not task.order.empty:
         order = task.order
-        words["order"] = [list(order.numbers), order.pull, order.rate, order.silent]
+        header["order"] = [list(order.numbers), order.pull, order.rate, order.silent]
         columns += task.order.numbers.values()
     if task.everyone is not None:
         columns += [task.everyone.astype(np.int64, copy=False)]
-        words["everyone"] = True
+        header["everyone"] = True
     if task.receivers is not None:
-        words["receivers"] = task.receivers.tolist()
+        header["receivers"] = task.receivers.tolist()
     if task.offline is not None:
-        words["offline"] = task.offline.tolist()
+        header["offline"] = task.offline.tolist()
     if (work := task.buffered) is not None:
         orders = [[version, [*order.shared], order.pull, order.rate] for version, order in work.orders.items()]
-        words["buffered"] = {
+        header["buffered"] = {
             "arrivals": work.arrivals,
             "ahead": work.ahead,
             "versions": [*work.models],
             "orders": orders,
         }
-    words["lengths"] = [len(column) for column in columns]
+    header["lengths"] = [len(column) for column in columns]
     raw = b"".join(column.tobytes() for column in columns)
-    return RecordDict({MODEL: model, TASK: ConfigRecord({WORDS: json.dumps(words), RAW: raw})})
+    return RecordDict({MODEL: model, TASK: ConfigRecord({WORDS: json.dumps(header), RAW: raw})})
 
 
-def is_task(asked: Task | RecordDict) -> bool:
-    """Return whether this is a fedsim task, plain or encoded, and not a built-in Flower strategy's instruction."""
-    return isinstance(asked, Task) or TASK in asked
+def is_task(request: Task | RecordDict) -> bool:
+    """Return whether a request is a fedsim training task, plain or encoded, and not from a built-in Flower strategy."""
+    return isinstance(request, Task) or TASK in request
 
 
-def clients(asked: Task | RecordDict) -> npt.NDArray[np.int64]:
-    """Return the clients that a task may train, in ascending order."""
-    if isinstance(asked, Task):
-        return asked.trainees
-    words, columns = _read_header_and_columns(asked)
-    return decode_task(asked).trainees if "buffered" in words else columns[0].view(np.int64)
+def clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
+    """Return the ids of the clients that a training task, plain or encoded, may train, in ascending order."""
+    if isinstance(request, Task):
+        return request.trainees
+    header, columns = _read_header_and_columns(request)
+    return decode_task(request).trainees if "buffered" in header else columns[0].view(np.int64)
 
 
-def mark_clients_failed(asked: Task | RecordDict, struck: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
+def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
     """Return a copy of a task that marks clients as failed, so that they are not trained again.
 
-    `struck` maps a client to the kind and message of its failure. Other Flower messages are returned unchanged.
+    `failures` maps a client to the kind and message of its failure. Other Flower messages are returned unchanged.
     """
-    if not is_task(asked):
-        return asked
-    mine = [(client, *struck[client]) for client in clients(asked).tolist() if client in struck]
-    if isinstance(asked, Task):
-        return replace(asked, struck=tuple(Failure(*one) for one in mine))
-    small: Any = asked[TASK]
-    words = {**json.loads(small[WORDS]), "struck": mine}
-    return RecordDict({**asked, TASK: ConfigRecord({WORDS: json.dumps(words), RAW: small[RAW]})})
+    if not is_task(request):
+        return request
+    failed = [(client, *failures[client]) for client in clients(request).tolist() if client in failures]
+    if isinstance(request, Task):
+        return replace(request, struck=tuple(Failure(*failure) for failure in failed))
+    config_record: Any = request[TASK]
+    header = {**json.loads(config_record[WORDS]), "struck": failed}
+    return RecordDict({**request, TASK: ConfigRecord({WORDS: json.dumps(header), RAW: config_record[RAW]})})
 
 
 def decode_task(content: RecordDict) -> Task:
-    """Decode the task in a message."""
+    """Decode a training task from the Flower records that `encode_task` produced."""
     model: Any = content[MODEL]
-    words, block = _read_header_and_columns(content)
+    header, block = _read_header_and_columns(content)
     columns = iter(block)
     clients = next(columns).view(np.int64)
-    sums = {name: restore_request(options, columns) for name, *options in words["sums"]}
+    sums = {name: restore_request(options, columns) for name, *options in header["sums"]}
     order = NOTHING
-    if "order" in words:
-        shared = {name.removeprefix(SHARED): each.numpy() for name, each in model.items() if name.startswith(SHARED)}
-        numbers, *others = words["order"]  # The other fields of `Order`: pull, rate, silent.
+    if "order" in header:
+        shared = {name.removeprefix(SHARED): array.numpy() for name, array in model.items() if name.startswith(SHARED)}
+        numbers, *others = header["order"]  # The other fields of `Order`: pull, rate, silent.
         order = Order(shared, {name: next(columns) for name in numbers}, *others)
     return Task(
-        round=words["round"],
+        round=header["round"],
         params=model[PARAMS].numpy(),
         clients=clients,
         sums=sums,
-        remember=words["remember"],
-        attempt=words["attempt"],
-        struck=tuple(Failure(client, kind, text) for client, kind, text in words.get("struck", ())),
+        remember=header["remember"],
+        attempt=header["attempt"],
+        struck=tuple(Failure(client, kind, text) for client, kind, text in header.get("struck", ())),
         order=order,
         # The last column, after those of the order.
-        everyone=next(columns).view(np.int64) if "everyone" in words else None,
-        buffered=_decode_buffered_work(words["buffered"], model) if "buffered" in words else None,
-        receivers=np.array(words["receivers"], np.int64) if "receivers" in words else None,
-        offline=np.array(words["offline"], np.int64) if "offline" in words else None,
+        everyone=next(columns).view(np.int64) if "everyone" in header else None,
+        buffered=_decode_buffered_work(header["buffered"], model) if "buffered" in header else None,
+        receivers=np.array(header["receivers"], np.int64) if "receivers" in header else None,
+        offline=np.array(header["offline"], np.int64) if "offline" in header else None,
     )
 
 
 def encode_reply(reply: Reply) -> RecordDict:
-    """Encode a reply as records."""
-    words = {
+    """Encode a node's reply to a training task (update sums, statistics and failures) as Flower records."""
+    header = {
         "node": reply.node,
         "round": reply.round,
         "statistics": dict(reply.statistics),
         "seconds": dict(reply.seconds),
         "failures": [[f.client, f.kind, f.text] for f in reply.failures],
-        "scalars": [len(one) for one in reply.scalars],
+        "scalars": [len(array) for array in reply.scalars],
         **({"jobs": reply.jobs, "postponed": reply.postponed} if reply.jobs or reply.postponed else {}),
     }
-    raw = b"".join([reply.clients.astype(np.int64, copy=False).tobytes(), *(one.tobytes() for one in reply.scalars)])
-    return RecordDict({SUMS: arrays.record(**reply.sums), REPLY: ConfigRecord({WORDS: json.dumps(words), RAW: raw})})
+    raw = b"".join(
+        [reply.clients.astype(np.int64, copy=False).tobytes(), *(array.tobytes() for array in reply.scalars)]
+    )
+    return RecordDict({SUMS: arrays.record(**reply.sums), REPLY: ConfigRecord({WORDS: json.dumps(header), RAW: raw})})
 
 
 def decode_reply(content: RecordDict) -> Reply:
-    """Decode the reply in a message."""
-    small: Any = content[REPLY]
+    """Decode a node's reply to a training task from the Flower records that `encode_reply` produced."""
+    config_record: Any = content[REPLY]
     sums: Any = content[SUMS]
-    words = json.loads(small[WORDS])
-    ends = [0, *accumulate(words["scalars"])]
-    numbers = np.frombuffer(small[RAW][len(small[RAW]) - 4 * ends[-1] :], np.float32)  # The scalars follow the ids.
+    header = json.loads(config_record[WORDS])
+    ends = [0, *accumulate(header["scalars"])]
+    numbers = np.frombuffer(
+        config_record[RAW][len(config_record[RAW]) - 4 * ends[-1] :], np.float32
+    )  # The scalars follow the ids.
     return Reply(
-        node=words["node"],
-        round=words["round"],
-        clients=np.frombuffer(small[RAW][: len(small[RAW]) - 4 * ends[-1]], np.int64),
+        node=header["node"],
+        round=header["round"],
+        clients=np.frombuffer(config_record[RAW][: len(config_record[RAW]) - 4 * ends[-1]], np.int64),
         sums={name: record.numpy() for name, record in sums.items()},
-        statistics=words["statistics"],
-        failures=tuple(Failure(c, kind, text) for c, kind, text in words["failures"]),
-        seconds=words["seconds"],
+        statistics=header["statistics"],
+        failures=tuple(Failure(c, kind, text) for c, kind, text in header["failures"]),
+        seconds=header["seconds"],
         scalars=tuple(numbers[first:end] for first, end in pairwise(ends)),
-        jobs=tuple(words.get("jobs", ())),
-        postponed=tuple(words.get("postponed", ())),
+        jobs=tuple(header.get("jobs", ())),
+        postponed=tuple(header.get("postponed", ())),
     )
 
 
@@ -190,18 +194,18 @@ def _read_header_and_columns(content: RecordDict) -> tuple[dict[str, Any], list[
 
     These take only two entries of the record, because Flower checks the type of every entry.
     """
-    small: Any = content[TASK]
-    words: dict[str, Any] = json.loads(small[WORDS])
-    block = np.frombuffer(small[RAW], np.float64)
-    ends = [0, *accumulate(words["lengths"])]
-    return words, [block[first:end] for first, end in pairwise(ends)]
+    config_record: Any = content[TASK]
+    header: dict[str, Any] = json.loads(config_record[WORDS])
+    block = np.frombuffer(config_record[RAW], np.float64)
+    ends = [0, *accumulate(header["lengths"])]
+    return header, [block[first:end] for first, end in pairwise(ends)]
 
 
 RECORD = "peer"
 
 
 def pack(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
-    """Encode an action's name, JSON values and one-dimensional arrays as a record.
+    """Encode a request or reply as a Flower record: the name of an action, JSON values and one-dimensional arrays.
 
     >>> unpack(pack("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})
@@ -213,7 +217,7 @@ def pack(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) 
 
 
 def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
-    """Decode a record made by `pack`: return the action, the values and the arrays."""
+    """Return the action's name, the JSON values and the arrays from a Flower record that `encode_action` produced."""
     config = content.config_records[RECORD]
     arrays = {}
     for key, value in config.items():
@@ -225,21 +229,21 @@ def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDAr
 
 
 def pack_values(action: str, values: Sequence[Any]) -> RecordDict:
-    """Encode the arguments or results of a call. Each is an array of any shape or a JSON value.
+    """Encode the arguments or results of a remote call as a Flower record. Each is an array or a JSON value.
 
     >>> unpack_values(pack_values("read", [3, np.array([[1, 2]])]))
     [3, array([[1, 2]])]
     """
-    arrays = {str(place): value for place, value in enumerate(values) if isinstance(value, np.ndarray)}
+    arrays = {str(index): value for index, value in enumerate(values) if isinstance(value, np.ndarray)}
     plain = [value.shape if isinstance(value, np.ndarray) else value for value in values]
     return pack(action, {"values": plain}, **arrays)
 
 
 def unpack_values(content: RecordDict) -> list[Any]:
-    """Decode a record made by `pack_values`."""
+    """Return the arguments or results of a remote call from a Flower record that `encode_call_values` produced."""
     _, fields, arrays = unpack(content)
     values = enumerate(fields["values"])
-    return [arrays[str(place)].reshape(value) if str(place) in arrays else value for place, value in values]
+    return [arrays[str(index)].reshape(value) if str(index) in arrays else value for index, value in values]
 
 
 def count_message_bytes(content: RecordDict) -> int:

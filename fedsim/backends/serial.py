@@ -1,4 +1,4 @@
-"""The serial grid: all nodes run in this process, one after the other. Every other back end must match its results."""
+"""The serial backend, which trains all clients in the main process. Every other backend must match its results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedsim.core import ClientData
 
 
 class SerialGrid(NodeGrid):
-    """Runs nodes in ascending order in the caller's process. Tasks and replies are passed without serialization."""
+    """Trains all clients in the calling process, one node (group of clients) after the other, without serialization."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
     near: ClassVar[bool] = True
@@ -29,7 +29,7 @@ class SerialGrid(NodeGrid):
         self._published: Publications = {}
 
     def send_work(self, work: Work) -> SentWork:
-        """Store a round's work. The clients train only when `collect` is called."""
+        """Store a round's training tasks. The clients train only when `collect` is called."""
         return SentWork(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
     def begin(self, sent: SentWork) -> list[StartedTask]:
@@ -37,20 +37,20 @@ class SerialGrid(NodeGrid):
         return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
     def collect(self, sent: SentWork) -> CollectedReplies:
-        """Do the work that was sent, and return the replies with the time it took."""
+        """Train the clients of the tasks from `send_work`, and return the replies with the training time."""
         if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
-        turns = self.begin(sent)
-        replies = list(finish_tasks(turns, self.host.streams.train(collect_lanes(turns))))
+        started = self.begin(sent)
+        replies = list(finish_tasks(started, self.host.streams.train(collect_lanes(started))))
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Queue Flower messages until `gather` is called."""
+        """Queue Flower messages. They are processed only when their replies are requested."""
         self._waiting.update({key: (self.node_of(message), message.content) for key, message in batch.items()})
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Handle the queued messages in ascending order of nodes."""
+        """Process the queued Flower messages in ascending node order, and return the replies by message id."""
         ordered = sorted(message_ids, key=lambda key: self._waiting[key][0])
         calls = [self._waiting.pop(key) for key in ordered]
         contents, seconds, self._published = self.host.handle_all(calls, [self._published])
@@ -59,15 +59,15 @@ class SerialGrid(NodeGrid):
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on the given nodes, one after the other, and return the results by node."""
-        found: dict[int, Any] = self.host.call_nodes(method, arguments)
-        return found
+        results: dict[int, Any] = self.host.call_nodes(method, arguments)
+        return results
 
     def one_node_per_host(self) -> list[int]:
-        """Return the first node; there is one host."""
+        """Return node 0, which stands for the only process of the serial backend."""
         return [0]
 
     def describe(self) -> dict[str, Any]:
-        """Describe the grid and the training kernel."""
+        """Return the backend's name, the number of nodes and the training method, for summary.json."""
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
 
     def close(self) -> None:

@@ -14,7 +14,7 @@ import mmap
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import count, pairwise
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -22,12 +22,12 @@ import numpy.typing as npt
 
 ALIGNMENT = 64  # bytes; a cache line, and wide enough for any vector instruction
 # The system reuses file descriptors, so a segment also needs a serial number.
-_edition = count()
+_segment_ids = count()
 
 
 @dataclass(frozen=True)
 class SharedArrayRef:
-    """The location of an array in shared memory: its segment (process, file, version, capacity) and byte offset."""
+    """The location of an array in shared memory: the owner's process id, the segment, and the byte offset in it."""
 
     process: int
     file: int
@@ -49,26 +49,26 @@ class SharedMemory:
     """
 
     def __init__(self) -> None:
-        self._file = self._edition = -1
+        self._file = self._segment_id = -1
         self._memory: mmap.mmap | None = None
 
     def write(self, arrays: Sequence[npt.NDArray[Any]]) -> list[SharedArrayRef]:
-        """Overwrite the segment with these arrays, and return their locations."""
+        """Overwrite the shared memory segment with the given arrays, and return their locations."""
         # The offset of each array, followed by the total size.
-        ends = np.cumsum([0, *(-(-array.nbytes // ALIGNMENT) * ALIGNMENT for array in arrays)]).tolist()
-        self._reserve(ends[-1])
+        *offsets, size = np.cumsum([0, *(-(-array.nbytes // ALIGNMENT) * ALIGNMENT for array in arrays)]).tolist()
+        self._reserve(size)
         assert self._memory is not None
-        capacity, found = len(self._memory), []
-        for array, (first, _) in zip(arrays, pairwise(ends), strict=True):
+        capacity, locations = len(self._memory), []
+        for array, first in zip(arrays, offsets, strict=True):
             target = np.frombuffer(self._memory, array.dtype, array.size, first)
             np.copyto(target.reshape(array.shape), array)
-            found.append(
-                SharedArrayRef(os.getpid(), self._file, self._edition, capacity, first, array.dtype.str, array.shape)
+            locations.append(
+                SharedArrayRef(os.getpid(), self._file, self._segment_id, capacity, first, array.dtype.str, array.shape)
             )
-        return found
+        return locations
 
     def close(self) -> None:
-        """Release the segment. Existing mappings of readers stay valid."""
+        """Release the shared memory segment. Readers that have already mapped it can still read it."""
         if self._memory is not None:
             self._memory.close()
             os.close(self._file)
@@ -79,7 +79,7 @@ class SharedMemory:
         if self._memory is not None and size <= len(self._memory):
             return
         self.close()
-        self._file, self._edition = os.memfd_create("fedsim"), next(_edition)
+        self._file, self._segment_id = os.memfd_create("fedsim"), next(_segment_ids)
         os.ftruncate(self._file, max(size, mmap.PAGESIZE))  # an empty file cannot be mapped
         self._memory = mmap.mmap(self._file, 0)
 
@@ -90,28 +90,28 @@ class SharedMemoryReader:
     def __init__(self) -> None:
         self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
 
-    def read(self, posted: SharedArrayRef) -> npt.NDArray[Any]:
-        """Return a read-only view of the array. It is valid until the owner writes again.
+    def read(self, location: SharedArrayRef) -> npt.NDArray[Any]:
+        """Return a read-only view of an array in shared memory. It is valid until the owner writes again.
 
         Raises
         ------
         OSError, ValueError : this process cannot access the segment.
         """
-        edition, memory = self._mapped.get(posted.process, (-1, None))
-        if memory is None or edition != posted.edition:
-            file = os.open(f"/proc/{posted.process}/fd/{posted.file}", os.O_RDONLY | os.O_CLOEXEC)
+        segment_id, memory = self._mapped.get(location.process, (-1, None))
+        if memory is None or segment_id != location.edition:
+            file = os.open(f"/proc/{location.process}/fd/{location.file}", os.O_RDONLY | os.O_CLOEXEC)
             try:
                 # Map the whole segment, because later arrays will be written to it too.
-                memory = mmap.mmap(file, posted.capacity, prot=mmap.PROT_READ)
+                memory = mmap.mmap(file, location.capacity, prot=mmap.PROT_READ)
             finally:
                 os.close(file)  # The mapping stays valid without the descriptor.
-            self._mapped[posted.process] = posted.edition, memory
+            self._mapped[location.process] = location.edition, memory
         # For shape () the product is 1, and it would be a float without `dtype`.
-        size = int(np.prod(posted.shape, dtype=np.int64))
-        return np.frombuffer(memory, np.dtype(posted.dtype), size, posted.offset).reshape(posted.shape)
+        size = int(np.prod(location.shape, dtype=np.int64))
+        return np.frombuffer(memory, np.dtype(location.dtype), size, location.offset).reshape(location.shape)
 
     def unmap_segment(self, process: int) -> None:
-        """Drop the mapping of a process's segment."""
+        """Stop mapping the shared memory of the given process, so that the memory can be freed."""
         self._mapped.pop(process, None)
 
 

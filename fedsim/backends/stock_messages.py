@@ -14,7 +14,7 @@ from fedsim.core import Failure, Layout
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import BUFFERS
 
-ARRAYS, CONFIG, METRICS = "arrays", "config", "metrics"
+ARRAYS, METRICS = "arrays", "metrics"
 ROUND = "server-round"
 PROXIMAL_MU = "proximal-mu"
 """The config key under which FedProx sends its mu to the clients."""
@@ -27,9 +27,10 @@ def to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
 
 @dataclass(frozen=True)
 class StockInstruction:
-    """The instruction that a built-in Flower strategy sends to a client: the model (d + b,) and extra settings.
+    """The training request that a built-in Flower strategy sends to a client.
 
-    `proximal_mu` comes from FedProx, and `clipping_norm` from the privacy wrappers that clip on the client side.
+    `params` is the flat vector of the model's parameters, followed by its buffers. `proximal_mu` comes from FedProx,
+    and `clipping_norm` from the privacy wrappers that clip on the client side.
     """
 
     round: int
@@ -39,7 +40,7 @@ class StockInstruction:
 
 
 def decode(content: RecordDict, layout: Layout) -> StockInstruction:
-    """Decode the instruction in a message."""
+    """Decode the model and the settings from the training message of a built-in Flower strategy."""
     (model,) = (record for name, record in content.array_records.items() if name != BUFFERS)
     (config,) = content.config_records.values()
     mu, norm = (
@@ -59,20 +60,23 @@ def encode(
     loss: float,
     buffers: Parameters | None = None,
 ) -> RecordDict:
-    """Encode a client's reply for a built-in strategy. Clip the update if requested; buffers get their own record."""
+    """Encode a client's trained model and metrics as the reply that Flower's built-in strategies expect.
+
+    The update is clipped if the strategy asks for it. The model's buffers go into a separate record.
+    """
     metrics: dict[str, Any] = {"num-examples": examples, "train_loss": loss}
     start = instruction.params[: layout.size]
-    moved = [start + delta]
+    trained = [start + delta]
     if instruction.clipping_norm is not None:
         is_zero = not np.any(delta)  # Flower's function would divide by a norm of zero.
-        clipped = not is_zero and compute_adaptive_clip_model_update(moved, [start], instruction.clipping_norm)
+        clipped = not is_zero and compute_adaptive_clip_model_update(trained, [start], instruction.clipping_norm)
         metrics[KEY_NORM_BIT] = int(clipped)
-    content = RecordDict({ARRAYS: to_named_arrays(layout, moved[0]), METRICS: MetricRecord(metrics)})
+    content = RecordDict({ARRAYS: to_named_arrays(layout, trained[0]), METRICS: MetricRecord(metrics)})
     if buffers is not None and len(buffers):
         content[BUFFERS] = arrays.record(**{BUFFERS: buffers})
     return content
 
 
 def encode_failure(failure: Failure) -> RecordDict:
-    """Encode the reply of a client that failed. It is not passed on to the built-in strategy."""
+    """Encode the reply of a client that failed. fedsim removes such replies before Flower's strategy aggregates."""
     return records.pack("failed", asdict(failure))

@@ -1,6 +1,6 @@
-"""Metrics and events: what a run measures and how it reports it.
+"""Metrics and events: what a run measures and how it reports the results.
 
-A run emits events. Sinks (the database, the console, experiment trackers) consume them and cannot disturb the run.
+A run emits events. Sinks (the database, the console, experiment trackers) receive them and cannot disturb the run.
 The package is cheap to import: SQLAlchemy, pandas and rich are loaded by the functions that need them.
 """
 

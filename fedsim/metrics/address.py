@@ -1,4 +1,4 @@
-"""Parse and display the address of a run database: a file path or a URL."""
+"""Parse and display the address of the results database (the store), which is a file path or a URL."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from fedsim.system.files import check_path
 
 
 def parse(store: str | Path, start: str = "") -> URL:
-    """Return the URL of a store. Relative paths are resolved against `start` (default: the working directory).
+    """Convert the path or URL of a results database to an SQLAlchemy URL.
+
+    Relative paths are resolved against `start`, which defaults to the working directory.
 
     >>> parse("/tmp/runs/fedsim.db").render_as_string()
     'sqlite:////tmp/runs/fedsim.db'
@@ -48,11 +50,11 @@ def _resolve_file(path: str | Path, start: str) -> str:
 
 
 def get_sqlite_file(url: URL) -> Path | None:
-    """Return the file of an SQLite store, or None for a database server."""
+    """Return the file of an SQLite database URL, or None if the URL names a database server."""
     return Path(str(url.database)) if url.get_backend_name() == "sqlite" else None
 
 
 def hide_password(url: URL) -> str:
-    """Return the address for display, without the password."""
+    """Return a database's address for display, without the password."""
     file = get_sqlite_file(url)
     return url.render_as_string(hide_password=True).replace("+psycopg", "") if file is None else str(file)

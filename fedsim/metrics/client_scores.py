@@ -1,4 +1,4 @@
-"""The result of one per-client evaluation, and how it is stored as the vectors of an event."""
+"""The results of evaluating models on each client's own data, and their conversion to arrays for the database."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ClientScores:
     ----------
     metric : the name of the task metric.
     clients : (M,) the clients' ids.
-    values : for each evaluated kind of model in `KINDS`, the metric's values (M,).
+    values : for each evaluated kind of model (`client`, `personal` or `last_seen`), the metric's values (M,).
     counted : for each kind of model, a mask (M,) of the clients that are included in its statistics.
     absence : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client that
         never took part.
@@ -43,33 +43,33 @@ class ClientScores:
     probabilities: Vector | None
 
     def get_counted(self, kind: str) -> Vector:
-        """Return the values (M,) of one kind of model, with NaN for the clients that its statistics do not cover."""
+        """Return each client's score for one kind of model, with NaN for the clients excluded from its statistics."""
         return np.where(self.counted[kind], self.values[kind], np.nan)
 
     def to_vectors(self) -> Vectors:
-        """Return the vectors to store, by name. They are float32, because there may be many clients."""
-        found = {f"{PREFIX}{kind}_{self.metric}": self.get_counted(kind) for kind in self.values}
-        found |= {ABSENCE: self.absence} | ({} if self.probabilities is None else {PROBABILITY: self.probabilities})
-        return {CLIENTS: self.clients, **{name: vector.astype(np.float32) for name, vector in found.items()}}
+        """Return the scores as named arrays for the database. They are float32, because there may be many clients."""
+        arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_counted(kind) for kind in self.values}
+        arrays |= {ABSENCE: self.absence} | ({} if self.probabilities is None else {PROBABILITY: self.probabilities})
+        return {CLIENTS: self.clients, **{name: vector.astype(np.float32) for name, vector in arrays.items()}}
 
     @classmethod
     def from_vectors(cls, vectors: Mapping[str, npt.NDArray[np.generic]]) -> ClientScores | None:
-        """Rebuild the scores from the output of `to_vectors`. Return None if `vectors` is incomplete or invalid."""
-        if not {CLIENTS, ABSENCE} <= vectors.keys() or len({one.shape for one in vectors.values()}) != 1:
+        """Rebuild per-client scores from the arrays in the database. Return None if they are incomplete or invalid."""
+        if not {CLIENTS, ABSENCE} <= vectors.keys() or len({array.shape for array in vectors.values()}) != 1:
             return None
-        floats = {name: one.astype(np.float64).reshape(-1) for name, one in vectors.items()}
-        own = f"{PREFIX}{KINDS[0]}_"
-        metric = next((name.removeprefix(own) for name in floats if name.startswith(own)), None)
+        floats = {name: array.astype(np.float64).reshape(-1) for name, array in vectors.items()}
+        prefix = f"{PREFIX}{KINDS[0]}_"
+        metric = next((name.removeprefix(prefix) for name in floats if name.startswith(prefix)), None)
         if metric is None:
             return None
         values = {kind: floats[name] for kind in KINDS if (name := f"{PREFIX}{kind}_{metric}") in floats}
-        counted = {kind: np.isfinite(one) for kind, one in values.items()}
+        counted = {kind: np.isfinite(array) for kind, array in values.items()}
         clients = vectors[CLIENTS].astype(np.int64).reshape(-1)
         return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY))
 
 
 def group_by_absence(values: Vector, absence: Vector) -> dict[range, float]:
-    """Return the mean of `values` (M,) for absences of 0, 1, 2 to 3, 4 to 7, ... rounds. NaN is ignored.
+    """Average per-client values by the rounds since the client last took part: 0, 1, 2-3, 4-7, ... NaN is ignored.
 
     >>> group_by_absence(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
     {range(0, 1): 0.9, range(2, 4): 0.6}

@@ -1,4 +1,4 @@
-"""The `metrics:` section of a scenario: the run database and additional event sinks."""
+"""The `metrics:` section of a scenario: the results database and other destinations (sinks) for metrics."""
 
 from __future__ import annotations
 
@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the config classes of the built-in sinks by their `kind` in `metrics.sinks`.
+    """Return the config classes of the built-in sinks, which are destinations for metrics such as TensorBoard.
+
+    Returns
+    -------
+    The classes by the name that selects them as `kind` in `metrics.sinks`.
 
     Examples
     --------
@@ -37,7 +41,7 @@ def catalogue() -> dict[str, type[Any]]:
     return discover(sinks.__name__, sinks.__path__, "kind")
 
 
-def _plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def _build_sink_plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for a custom sink in `metrics.sinks`."""
     target = plugin_ref.target
     if not callable(target) or not (
@@ -46,7 +50,7 @@ def _plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> ty
         raise build_mismatch_error(extension_point, plugin_ref)
     options, named = read_plugin_options(extension_point, plugin_ref, without=("run_folder",))
 
-    def opened(self: Any, run_folder: Path) -> Any:
+    def open_sink(self: Any, run_folder: Path) -> Any:
         from fedsim.metrics.sinks.base import wrap_as_sink
 
         with running_user_code(str(plugin_ref.text)):
@@ -54,38 +58,45 @@ def _plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> ty
             return wrap_as_sink(sink.open(run_folder) if hasattr(sink, "open") else sink)
 
     return build_plugin_config(
-        extension_point, plugin_ref, "kind", SinkConfig, options=options, methods={"open": opened}
+        extension_point, plugin_ref, "kind", SinkConfig, options=options, methods={"open": open_sink}
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class SinkConfig:
-    """Base class for the configuration of a custom sink."""
+    """The base class of the config classes that fedsim generates for custom sinks (destinations for metrics)."""
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.sinks", "a sink: a class derived from fedsim.metrics.sinks.base.Sink, with write(events)", _plugin_config
+    "fedsim.sinks",
+    "a sink: a class derived from fedsim.metrics.sinks.base.Sink, with write(events)",
+    _build_sink_plugin_config,
 )
 AnySink = Annotated[Any, OneOf("kind", catalogue, EXTENSION_POINT)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class MetricsConfig:
-    """Where metrics are recorded in addition to rounds.csv and summary.json. These settings do not affect training."""
+    """Where metrics are recorded in addition to rounds.csv and summary.json. These settings do not affect training.
+
+    Examples
+    --------
+    In a scenario: `metrics: {store: runs/lab.db, sinks: [{kind: tensorboard}]}`
+    """
 
     store: str | None = None
-    """The run database: a file (`runs/fedsim.db`, `sqlite:///...`) or `postgresql://...`. The default is `fedsim.db`
-    next to the run folder.
+    """The results database: a file (`runs/fedsim.db`, `sqlite:///...`) or `postgresql://...`. The default is
+    `fedsim.db` next to the run folder.
     """
     service: str | None = None
     """URL of a `fedsim serve` service that also receives the events, for example `http://lab:8080`."""
     token_env: str | None = None
     """Name of the environment variable that holds the service's token. The token is never written to a file."""
     sinks: tuple[AnySink, ...] = ()
-    """Additional event sinks, such as experiment trackers. Example: `[{kind: tensorboard}]`."""
+    """Additional destinations for metrics, such as experiment trackers. Example: `[{kind: tensorboard}]`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for an invalid address and for a token without a service."""
+        """Yield (key, message) for an invalid database or service address, and for a token without a service."""
         if self.store is not None:
             from fedsim.metrics.address import parse
 
@@ -104,7 +115,7 @@ class MetricsConfig:
             yield "token_env", "has no effect without `service`; set `service` or remove this key"
 
     def open(self, run_folder: Path) -> list[Sink]:
-        """Open and return the sinks of the run in `run_folder`, except for the database sink.
+        """Open and return a run's additional destinations for metrics: the configured sinks and the remote service.
 
         Raises
         ------

@@ -1,4 +1,4 @@
-"""Lossless JSON encoding of events, used in spool files and in requests to the service.
+"""Lossless JSON encoding of a run's events, for requests to `fedsim serve` and for files of undelivered events.
 
 JSON has no infinity and no typed arrays. Non-finite numbers are written as "nan", "inf" and "-inf". Arrays are
 written as dtype, shape and base64 bytes (little-endian).
@@ -24,7 +24,7 @@ KINDS: dict[str, type[Event]] = {
 
 
 def to_json(event: Event) -> str:
-    """Write an event as one line of JSON.
+    """Encode an event of a run as one line of JSON.
 
     >>> to_json(RolledBack(run="a", round=3, wall_time=0.0))
     '{"event":"RolledBack","run":"a","round":3,"wall_time":0.0}'
@@ -47,7 +47,7 @@ def from_plain(content: Any) -> Event:
     """Build an event from a decoded JSON object, which is modified in place. Raises ValueError if it is invalid."""
     kind = KINDS.get(str(content.pop("event", ""))) if isinstance(content, dict) else None
     if kind is None:
-        raise ValueError(f"not an event; the key 'event' must be one of {' | '.join(KINDS)}")
+        raise ValueError(f"the JSON value is not an event; its key 'event' must be one of {' | '.join(KINDS)}")
     try:
         if "vectors" in content:
             content["vectors"] = {name: array_from_json(item) for name, item in content["vectors"].items()}
@@ -55,7 +55,7 @@ def from_plain(content: Any) -> Event:
             content["values"] = {name: float(value) for name, value in content["values"].items()}
         return kind(**content)
     except (TypeError, KeyError, AttributeError) as error:
-        raise ValueError(f"not a {kind.__name__}: {error}") from error
+        raise ValueError(f"the JSON value is not a valid {kind.__name__} event: {error}") from error
 
 
 def to_json_types(value: Any) -> Any:
@@ -79,7 +79,7 @@ def array_bytes(array: npt.NDArray[Any]) -> tuple[str, list[int], bytes]:
 
 
 def array_from_bytes(dtype: str, shape: list[int], content: bytes) -> npt.NDArray[Any]:
-    """Rebuild an array from the output of `array_bytes`, as a writable copy in native byte order."""
+    """Rebuild an array from its dtype, shape and bytes, as a writable copy in native byte order."""
     array = np.frombuffer(content, dtype=np.dtype(dtype)).reshape(shape)
     return array.astype(array.dtype.newbyteorder("="))
 

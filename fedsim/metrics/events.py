@@ -1,4 +1,4 @@
-"""The immutable events that a run emits. The database, the console and all other sinks are fed from them.
+"""The immutable events that a run emits. The database, the console and experiment trackers all receive them.
 
 Events are idempotent: a value is identified by (run, round, metric), so receiving an event twice changes nothing.
 A run that returns to a checkpoint emits `RolledBack` and then reports the following rounds again.
@@ -18,7 +18,11 @@ Vectors = Mapping[str, npt.NDArray[Any]]
 
 
 def new_run_id() -> str:
-    """Return a new random run id of 16 hexadecimal digits. A resumed run keeps its id.
+    """Return a random id for a new run. A resumed run keeps its id.
+
+    Returns
+    -------
+    A string of 16 hexadecimal digits.
 
     Examples
     --------
@@ -30,15 +34,23 @@ def new_run_id() -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class RunStarted:
-    """A run has started or resumed.
+    """The event that a run emits when it starts or resumes.
 
     Attributes
     ----------
-    run : the run id.
+    run : the run's id.
+    name, strategy, seed : the scenario's name, the strategy's name and the random seed.
+    num_clients, rounds : the number of clients and the planned number of rounds.
     scenario : the resolved scenario as YAML text.
-    versions : versions of fedsim, Python and the libraries that affect numerical results.
+    scenario_hash, schedule_hash : hashes of the settings and of the participation schedule.
+    versions : the versions of fedsim, Python and the libraries that affect numerical results.
     folder, store : the run folder and the database address, for display.
-    wall_time : seconds since the epoch, as in all events.
+    wall_time : the time of the event, in seconds since the Unix epoch.
+
+    Examples
+    --------
+    >>> RunStarted(run="a1", name="demo", strategy="fedavg", seed=0, num_clients=10, rounds=5).strategy
+    'fedavg'
     """
 
     run: str
@@ -58,12 +70,19 @@ class RunStarted:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundDone:
-    """A training round has finished.
+    """The event that a run emits after each training round, with the round's metrics.
 
     Attributes
     ----------
+    run, round : the run's id and the number of the round.
     values : the round's metrics by name.
-    vectors : per-client arrays (ids, ages, ...) by name.
+    vectors : arrays by name, such as the ids of the `participants`.
+    wall_time : the time of the event, in seconds since the Unix epoch.
+
+    Examples
+    --------
+    >>> RoundDone(run="a1", round=1, values={"train_loss": 0.5}).values["train_loss"]
+    0.5
     """
 
     run: str
@@ -75,9 +94,21 @@ class RoundDone:
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluated:
-    """The model was evaluated after a round. Round 0 is the initial model.
+    """The event that a run emits after it has evaluated the model, with metrics such as the test accuracy.
 
-    This event may arrive after the `RoundDone` events of later rounds. The attributes are those of `RoundDone`.
+    Evaluation runs in parallel with training, so this event may arrive after the `RoundDone` events of later rounds.
+
+    Attributes
+    ----------
+    run, round : the run's id and the round after which the model was evaluated. Round 0 is the initial model.
+    values : the evaluation metrics by name.
+    vectors : arrays by name, such as per-client scores.
+    wall_time : the time of the event, in seconds since the Unix epoch.
+
+    Examples
+    --------
+    >>> Evaluated(run="a1", round=0, values={"test_accuracy": 0.1}).values["test_accuracy"]
+    0.1
     """
 
     run: str
@@ -89,11 +120,24 @@ class Evaluated:
 
 @dataclass(frozen=True, kw_only=True)
 class Notice:
-    """Something unexpected happened, such as a crash, a retry, a rollback or a lost host.
+    """The event that a run emits when something unexpected happens, such as a client's crash or a lost worker process.
 
-    `kind` is crash, raised, non-finite, timeout, retry, host-lost, rollback, or a similar name. A notice is identified
-    by all fields except `text` and `wall_time`, so repeated retries in one round differ in `attempt`. A rollback
-    discards the notices about clients in the rounds that it undoes. Other notices are kept.
+    A notice is identified by all fields except `text` and `wall_time`. A rollback discards the notices about clients in
+    the rounds that it undoes. Other notices are kept.
+
+    Attributes
+    ----------
+    run, round : the run's id and the round in which it happened.
+    kind : crash, raised, non-finite, timeout, retry, host-lost, rollback, or a similar name.
+    text : the message for the user.
+    client, host : the client's id or the worker process's name, if the notice is about one of them.
+    attempt : the number that distinguishes repeated retries in one round.
+    wall_time : the time of the event, in seconds since the Unix epoch.
+
+    Examples
+    --------
+    >>> Notice(run="a1", round=3, kind="crash", text="the client's training failed", client=7).client
+    7
     """
 
     run: str
@@ -108,7 +152,18 @@ class Notice:
 
 @dataclass(frozen=True, kw_only=True)
 class RolledBack:
-    """The run returned to the state after `round`. Sinks should discard what they received for later rounds."""
+    """The event that a run emits when it returns to a checkpoint. Receivers should discard the results of later rounds.
+
+    Attributes
+    ----------
+    run, round : the run's id and the last round that remains valid.
+    wall_time : the time of the event, in seconds since the Unix epoch.
+
+    Examples
+    --------
+    >>> RolledBack(run="a1", round=10).round
+    10
+    """
 
     run: str
     round: int
@@ -117,12 +172,19 @@ class RolledBack:
 
 @dataclass(frozen=True, kw_only=True)
 class RunEnded:
-    """A run has ended.
+    """The last event that a run emits, with its final status and summary.
 
     Attributes
     ----------
+    run : the run's id.
     status : completed, stopped, diverged, interrupted or failed.
     summary : the content of summary.json.
+    wall_time : the time of the event, in seconds since the Unix epoch.
+
+    Examples
+    --------
+    >>> RunEnded(run="a1", status="completed", summary={"rounds": 5}).status
+    'completed'
     """
 
     run: str

@@ -1,7 +1,7 @@
-"""The definition of a metric: its name, unit, meaning and direction, and the runs that report it.
+"""The `Metric` class, which defines a metric: its name, unit and meaning, and the runs that report it.
 
 Names are snake_case. Counts start with `num_` or end in `_size`, seconds end in `_s`, and fractions in `_fraction`.
-A *tagged* metric (a family) is reported once per tag, as `<name>.<tag>`, for example `probe_variance.fedvarp`.
+A *tagged* metric is reported once per tag, as `<name>.<tag>`, for example `probe_variance.fedvarp`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Fact = Literal[
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
-    "server": "a server model",
+    "server": "a global model (not gossip)",
     "peers": "gossip",
     "labels": "accuracy among `task.metrics`",
     "task": "`task.metrics`",
@@ -50,7 +50,7 @@ FACTS: Mapping[Fact, str] = {
     "memories": "a strategy that stores client updates",
     "audit": "`memory.audit` and a running mean of the stored updates",
     "controls": "`memory.audit` and a correction that tracks the mean of its client state",
-    "estimates": "a strategy that estimates 1/p_i, where the p_i are known",
+    "estimates": "a strategy that estimates 1/p_i, and known participation probabilities p_i",
     "told": "a strategy that reports it",
     "clock": "`devices` or a buffered server",
     "buffered": "a buffered server",
@@ -63,7 +63,7 @@ FACTS: Mapping[Fact, str] = {
     "held_out": "`evaluate.held_out`",
     "clusters": "a strategy with several server models",
     "lora": "`model.lora` with factors that a server aggregates",
-    "deciles": "`evaluate.clients`, at least ten clients, and known p_i that are not all equal",
+    "deciles": "`evaluate.clients`, at least ten clients, and known, unequal participation probabilities",
 }
 """The conditions under which a metric is reported (`Metric.when`), with their descriptions for the reference."""
 
@@ -94,6 +94,7 @@ GROUPS_OF_KIND: Mapping[str, tuple[str, ...]] = {"client": ("held_out",), "perso
 """The keys of `GROUPS` that are reported for each kind of model: global, personal or last trained."""
 
 CLUSTERS: Facts = ("clusters",)
+_BY_DECILE = "mean over the clients in decile {} of the participation probability (decile 1 takes part least often)"
 _COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round"})
 
 
@@ -108,6 +109,14 @@ class Round:
     values : the metrics that the engine measured in this round, by name.
     params : (d,) the global model after the round. None in gossip.
     update : (d,) the aggregated update, before the server optimizer. None if the model was not updated.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> def count_participants(round: Round) -> float:
+    ...     return float(len(round.clients))
+    >>> count_participants(Round(number=1, clients=np.array([0, 3]), values={}))
+    2.0
     """
 
     number: int
@@ -119,7 +128,7 @@ class Round:
 
 @dataclass(frozen=True)
 class Metric:
-    """The definition of one metric.
+    """The definition of a metric: its name, unit and meaning, and the runs that report it.
 
     Attributes
     ----------
@@ -129,12 +138,17 @@ class Metric:
     better : "higher", "lower", or None if neither is better.
     when : the conditions (see `FACTS`) that must all hold for a run to report the metric.
     column : whether the metric is a column of rounds.csv.
-    tagged : whether the metric is a family, reported as `<name>.<tag>`.
+    tagged : whether the metric has several values per round, each reported as `<name>.<tag>`.
     reproducible : False if two runs of the same scenario may give different values, as for wall-clock times.
     signed : whether values may be negative.
     most : the upper bound of the values.
     title : the display name. The default is `name` with spaces for underscores.
     of : a function that computes the value from a `Round`. None if the engine or the strategy reports the value.
+
+    Examples
+    --------
+    >>> Metric("max_weight", "1", "largest parameter", of=lambda round: float(round.params.max())).name
+    'max_weight'
     """
 
     name: str
@@ -156,26 +170,26 @@ class Metric:
         fifth: object = self.when
         if isinstance(fourth, bool):
             tagged = fifth if isinstance(fifth, bool) else self.tagged
-            meant = {"column": fourth, "tagged": tagged, "reproducible": self.column and self.reproducible}
-            for name, value in {**meant, "better": None, "when": ()}.items():
+            arguments = {"column": fourth, "tagged": tagged, "reproducible": self.column and self.reproducible}
+            for name, value in {**arguments, "better": None, "when": ()}.items():
                 object.__setattr__(self, name, value)
 
     @property
-    def words(self) -> str:
-        """The display name in the terminal, reports, the dashboard and figures."""
+    def label(self) -> str:
+        """The metric's name as shown in the terminal, reports, the dashboard and figures."""
         if self.title:
             return self.title
-        words = self.name.replace("_", " ")
-        return f"{words.removesuffix(' s')} time (s)" if self.unit == "s" else words
+        label = self.name.replace("_", " ")
+        return f"{label.removesuffix(' s')} time (s)" if self.unit == "s" else label
 
     @property
     def whole(self) -> bool:
-        """Whether the values are counts, which are written without a decimal point."""
+        """Whether the metric's values are counts, which are written without a decimal point."""
         return self.unit in _COUNT_UNITS
 
     @property
     def adds_up(self) -> bool:
-        """Whether a cumulative sum over rounds is meaningful: true for bytes and wall-clock time, not `virtual_s`."""
+        """Whether it makes sense to sum the metric over rounds. This holds for bytes and for wall-clock times."""
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
 
 
@@ -208,50 +222,58 @@ def task_test_metric(metric: TaskMetric) -> Metric:
 
 
 @lru_cache(maxsize=64)
-def _describe_per_client(name: str, unit: str, better: Better | None, signed: bool, most: float) -> tuple[Metric, ...]:
+def _define_client_statistics(
+    name: str, unit: str, better: Better | None, signed: bool, most: float
+) -> tuple[Metric, ...]:
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
         ("own", "client", "the global model", "{} of the clients"),
-        ("personal", "personal", "the personal model, after any fine-tuning,", "personal {}"),
-        ("last_seen", "last_seen", "the model that the client last trained,", "last-seen {}"),
+        ("personal", "personal", "the personal model (after any fine-tuning)", "personal {}"),
+        ("last_seen", "last_seen", "the most recent locally trained model", "last-seen {}"),
     )
-    spreads, parts = [], []
-    for fact, prefix, model, called in kinds:
-        stem, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
-        title = called.format(name.replace("_", " "))
-        one = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
+    statistics, subgroups = [], []
+    for fact, prefix, model, title_format in kinds:
+        base_name, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
+        title = title_format.format(name.replace("_", " "))
+        define = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
         for key, statistic in SPREAD.items():
             label = title if key == "mean" and fact != "own" else f"{title}, {SHORT.get(key, key)}"
-            found = one(f"{stem}_{key}", meaning=f"{text}: {statistic}", title=label)
-            spreads.append(replace(found, better="lower", signed=False) if key == "sd" else found)
+            metric = define(f"{base_name}_{key}", meaning=f"{text}: {statistic}", title=label)
+            statistics.append(replace(metric, better="lower", signed=False) if key == "sd" else metric)
         when: Facts = ("deciles",) if fact == "own" else (fact, "deciles")
-        parts += [one(f"{stem}_p{k}", meaning=f"{text}: mean over decile {k} of p_i", when=when) for k in range(1, 11)]
+        subgroups += [
+            define(f"{base_name}_p{k}", meaning=f"{text}: {_BY_DECILE.format(k)}", when=when) for k in range(1, 11)
+        ]
         for key in GROUPS_OF_KIND[prefix]:
             when = (fact, "held_out") if key == "held_out" else (fact,)
             meaning = f"{text}: mean over the clients that {GROUPS[key]}"
-            parts.append(one(f"{stem}_{key}", meaning=meaning, when=when, title=f"{title}, {key.replace('_', ' ')}"))
+            subgroups.append(
+                define(f"{base_name}_{key}", meaning=meaning, when=when, title=f"{title}, {key.replace('_', ' ')}")
+            )
         if fact != "own":
-            meaning = f"{text}: mean by the number of rounds since the client took part (tags 0, 1, 2-3, 4-7, ...)"
-            parts.append(one(f"{stem}_absent", meaning=meaning, column=False, tagged=True, title=f"{title}, absent"))
-    return (*spreads, *parts)
+            meaning = f"{text}: mean over the clients that last took part 0, 1, 2-3, 4-7, ... rounds ago (the tag)"
+            subgroups.append(
+                define(f"{base_name}_absent", meaning=meaning, column=False, tagged=True, title=f"{title}, absent")
+            )
+    return (*statistics, *subgroups)
 
 
 def per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Define the statistics over clients of a task metric, for the global, personal and last-trained models."""
-    return _describe_per_client(metric.name, metric.unit, metric.better, metric.signed, metric.most)
+    return _define_client_statistics(metric.name, metric.unit, metric.better, metric.signed, metric.most)
 
 
 def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Define the metrics that report a task metric, such as accuracy, for each cluster's model."""
-    name, words = metric.name, metric.name.replace("_", " ")
-    own = f"{name} of one server model on its clients' own examples: mean over clients"
+    name, label = metric.name, metric.name.replace("_", " ")
+    client_meaning = f"{name} of each cluster's model on its clients' own examples: mean over clients"
     variants = (
-        (f"cluster_{name}", f"test_{name} of one server model", f"test {words} of each cluster's model"),
-        (f"cluster_client_{name}", own, f"{words} of each cluster's clients"),
+        (f"cluster_{name}", f"{name} of each cluster's model on the test set", f"test {label} of each cluster's model"),
+        (f"cluster_client_{name}", client_meaning, f"{label} of each cluster's clients"),
     )
     bounds: Any = {"signed": metric.signed, "most": metric.most}
     return tuple(
-        define_tagged_metric(called, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
-        for called, text, title in variants
+        define_tagged_metric(metric_name, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
+        for metric_name, text, title in variants
     )
 
 

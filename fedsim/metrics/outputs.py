@@ -27,7 +27,7 @@ class StartFolders(NamedTuple):
 
     @classmethod
     def of(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
-        """Return the folders that were recorded when the run started, or the current ones if there is no record.
+        """Return the working directory and the run folder as recorded at the run's start, or else the current ones.
 
         `home` is the final location of the run folder, if the run is being written somewhere else.
         """
@@ -40,8 +40,8 @@ class StartFolders(NamedTuple):
 
 def resolve_output_path(path: str, run_folder: Path) -> Path:
     """Return the absolute form of an output `path` from a run's scenario, such as a log or checkpoint folder."""
-    began = StartFolders.of(run_folder)
-    return locate_moved_path(place_of(path, began.working), began.run, run_folder)
+    start = StartFolders.of(run_folder)
+    return locate_moved_path(place_of(path, start.working), start.run, run_folder)
 
 
 def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
@@ -52,15 +52,15 @@ def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
     now = os.path.abspath(run_folder)
     if now == before:
         return path
-    beside = os.path.normpath(os.path.join(now, os.path.relpath(path, before)))
-    return Path(beside) if os.path.exists(beside) else path
+    relocated = os.path.normpath(os.path.join(now, os.path.relpath(path, before)))
+    return Path(relocated) if os.path.exists(relocated) else path
 
 
 def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = None) -> str:
-    """Return the address of a run's store: an absolute file path or the URL of a server.
+    """Return the address of a run's results database: an absolute file path or the URL of a server.
 
-    `given` is the scenario's `metrics.store`. If it is None, the store is `fedsim.db` in `home` or next to the run
-    folder.
+    `given` is the scenario's `metrics.store`. If it is None, the database is `fedsim.db` in the folder `home` or next
+    to the run folder.
     """
     from fedsim.metrics.address import get_sqlite_file, parse
 
@@ -71,14 +71,14 @@ def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = N
 
 
 def store_of(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
-    """Return the current address of the store named in a run's summary, or None if the store no longer exists."""
+    """Return the current address of the results database named in a run's summary, or None if it no longer exists."""
     from fedsim.metrics.address import get_sqlite_file, parse
 
-    noted = summary.get("store")
-    if not isinstance(noted, str) or not noted:
+    address = summary.get("store")
+    if not isinstance(address, str) or not address:
         return None
-    file = get_sqlite_file(parse(noted))
+    file = get_sqlite_file(parse(address))
     if file is None:
-        return noted
-    place = locate_moved_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
-    return str(place) if place.is_file() else None
+        return address
+    current = locate_moved_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
+    return str(current) if current.is_file() else None

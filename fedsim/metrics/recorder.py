@@ -1,7 +1,8 @@
-"""Deliver events to sinks. Each sink has its own thread, so that it cannot slow down or stop a run.
+"""Deliver a run's events to its sinks: the database, the console and experiment trackers.
 
-`emit` takes a few microseconds: it checks the metric names and puts the event into one queue per sink. Batching,
-database writes, printing and retries happen in the sinks' threads.
+Each sink has its own thread, so that it cannot slow down or stop a run. `emit` takes a few microseconds: it checks the
+metric names and puts the event into one queue per sink. Batching, database writes, printing and retries happen in the
+sinks' threads.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ BATCH = 2000
 
 
 class Recorder:
-    """Emits events to sinks. Use as a context manager, or call `close`."""
+    """Delivers a run's events to its sinks, such as the database. Use it as a context manager, or call `close`."""
 
     def __init__(self, sinks: Sequence[Sink]) -> None:
         self._threads = [_SinkThread(sink) for sink in sinks]
@@ -37,7 +38,7 @@ class Recorder:
         self.close()
 
     def emit(self, event: Event) -> None:
-        """Queue an event for every sink without waiting. An unregistered metric name is a programming error."""
+        """Queue an event for every sink without waiting. Raise AssertionError if it has an unregistered metric."""
         # Every round reports the same names, so each name is checked only once.
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
             check(event.values)
@@ -62,7 +63,7 @@ class Recorder:
     def close(self, timeout_s: float = 10.0) -> bool:
         """Deliver the remaining events and close the sinks. Returns False if a sink hung. May be called twice.
 
-        Each sink gets `timeout_s` or its own `patience_s`, whichever is longer.
+        The wait for each sink lasts at most `timeout_s` or the sink's own `patience_s`, whichever is longer.
         """
         began = time.monotonic()
         for thread in self._threads:
@@ -72,18 +73,18 @@ class Recorder:
 
 
 class _EndOfQueue:
-    """The marker that ends a queue."""
+    """The marker that ends the queue of a sink's thread."""
 
 
 class _SinkThread:
-    """One sink, its queue and its thread."""
+    """A background thread that takes events from a queue and writes them to one sink in batches."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink, self.patience_s = sink, sink.patience_s
         self._queue: queue.SimpleQueue[Event | threading.Event | _EndOfQueue] = queue.SimpleQueue()
-        self._hurry = threading.Event()
+        self._wake_up = threading.Event()
         self._batch: list[Event] = []
-        self._broken = False
+        self._disabled = False
         self._stopped = False
         name = type(sink).__name__
         # a sink that hangs must not keep the process alive
@@ -93,7 +94,7 @@ class _SinkThread:
     def put(self, event: Event) -> None:
         self._queue.put(event)
         if self._queue.qsize() >= BATCH:
-            self._hurry.set()
+            self._wake_up.set()
 
     def add_barrier(self) -> threading.Event:
         passed = threading.Event()
@@ -101,32 +102,34 @@ class _SinkThread:
             passed.set()
         else:
             self._queue.put(passed)
-            self._hurry.set()
+            self._wake_up.set()
         return passed
 
     def stop(self) -> None:
         if not self._stopped:
             self._stopped = True
             self._queue.put(_EndOfQueue())
-            self._hurry.set()
+            self._wake_up.set()
 
     def join(self, deadline: float) -> bool:
         self._thread.join(max(0.0, deadline - time.monotonic()))
         if not self._thread.is_alive():
             return True
         # The sink may have written its current batch already. Repeating it is safe, because events are idempotent.
-        left = [
+        undelivered = [
             *self._batch,
             *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _EndOfQueue)),
         ]
-        log.warning("%s did not finish in time; %d events were not delivered to it", self._sink.called, len(left))
-        if left:
-            self._call_safely(lambda: self._sink.rescue(left))
+        log.warning(
+            "%s did not finish in time; %d events were not delivered to it", self._sink.called, len(undelivered)
+        )
+        if undelivered:
+            self._call_safely(lambda: self._sink.rescue(undelivered))
         return False
 
     def _run(self) -> None:
         while True:
-            items = self._gather()
+            items = self._wait_for_batch()
             # Stored on `self`, so that `join` can rescue the batch if the sink hangs.
             self._batch = [item for item in items if not isinstance(item, threading.Event | _EndOfQueue)]
             if self._batch:
@@ -140,29 +143,29 @@ class _SinkThread:
             self._call_safely(self._sink.tick)
         self._call_safely(self._sink.close)
 
-    def _gather(self) -> list[Event | threading.Event | _EndOfQueue]:
+    def _wait_for_batch(self) -> list[Event | threading.Event | _EndOfQueue]:
         """Wait for a queue item, then briefly for more, so that the thread wakes once per batch of events."""
         try:
             first = self._queue.get(timeout=1.0)
         except queue.Empty:
             return []
         if not isinstance(first, threading.Event | _EndOfQueue):  # Do not delay a caller of `flush` or `close`.
-            self._hurry.wait(self._sink.interval_s)
-        self._hurry.clear()
+            self._wake_up.wait(self._sink.interval_s)
+        self._wake_up.clear()
         return [first, *_drain_queue(self._queue)]
 
     def _call_safely(self, call: Callable[[], None]) -> None:
-        if self._broken:
+        if self._disabled:
             return
         try:
             call()
         except SystemExit:  # rich raises this when the output pipe is closed, as with `| head`.
-            self._broken = True
+            self._disabled = True
         except Exception as error:  # a sink must never stop a run
-            self._broken = True
-            place = place_of_error(error)  # the file and line in a custom sink
-            whose = f"{self._sink.called} ({place})" if place else self._sink.called
-            log.warning("%s failed and is disabled for the rest of the run: %s", whose, error)
+            self._disabled = True
+            location = place_of_error(error)  # the file and line in a custom sink
+            sink_name = f"{self._sink.called} ({location})" if location else self._sink.called
+            log.warning("%s failed and is disabled for the rest of the run: %s", sink_name, error)
             log.debug("traceback of the failed sink", exc_info=error)
 
 

@@ -1,4 +1,4 @@
-"""The registry of all metrics, collected from the package `measured`, and lookups by name."""
+"""The registry of all built-in and custom metrics, with functions to look them up by name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fedsim.task.metrics import brought, find_configured_metric
 METRICS: dict[str, Metric] = {}
 """The registered metrics by name, in the column order of rounds.csv. A task may define further metrics."""
 
-_CLIENTS = ("client_", "personal_", "last_seen_")
+_PER_CLIENT_PREFIXES = ("client_", "personal_", "last_seen_")
 _TASK_METRIC_NAME = re.compile(
     r"test_(.+)|cluster_(?:client_)?(.+)|(?:client|personal|last_seen)_(.+?)_"
     r"(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+|seen|never_seen|held_out|absent)"
@@ -49,13 +49,15 @@ def register(metric: Metric) -> Metric:
 
         register(Metric("max_weight", "1", "largest parameter", of=lambda round: float(round.params.max())))
     """
-    assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", metric.name), f"{metric.name}: not snake_case"
-    assert metric.name not in METRICS, f"{metric.name}: registered twice"
+    assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", metric.name), (
+        f"{metric.name}: a metric's name must be snake_case"
+    )
+    assert metric.name not in METRICS, f"{metric.name}: a metric with this name is already registered"
     assert (metric.unit == "s") == metric.name.endswith("_s"), (
         f"{metric.name}: a metric's name must end in _s if and only if its unit is seconds, got unit {metric.unit!r}"
     )
-    assert metric.unit, f"{metric.name}: needs a unit"
-    assert metric.meaning, f"{metric.name}: needs a meaning"
+    assert metric.unit, f"{metric.name}: the metric needs a `unit`; use '1' if it has none"
+    assert metric.meaning, f"{metric.name}: the metric needs a description in `meaning`"
     assert not (metric.tagged and metric.column), (
         f"{metric.name}: a tagged metric cannot be a column of rounds.csv; pass column=False"
     )
@@ -64,14 +66,16 @@ def register(metric: Metric) -> Metric:
 
 
 def find_metric(name: str) -> Metric:
-    """Return the metric that a reported name belongs to: `probe_variance.fedvarp` -> `probe_variance`.
+    """Return the definition of a metric, whose name may end in a `.tag`. Raise AssertionError if it is unknown.
 
     >>> find_metric("probe_variance.fedvarp").unit
     'norm^2'
     """
     metric = get_metric_definition(name)
-    assert metric is not None, f"{name}: not a registered metric"
-    assert metric.tagged == (metric.name != name), f"{name}: tagged metrics need a tag, and others must not have one"
+    assert metric is not None, f"{name}: not a registered metric; add it with fedsim.metrics.register"
+    assert metric.tagged == (metric.name != name), (
+        f"{name}: a name must have the form `name.tag` if and only if its metric is defined with tagged=True"
+    )
     return metric
 
 
@@ -92,7 +96,7 @@ def get_metric_definition(name: str) -> Metric | None:
     task_metrics = (
         () if metric is None else (task_test_metric(metric), *per_client_metrics(metric), *per_cluster_metrics(metric))
     )
-    return next((one for one in task_metrics if one.name == base), None) or METRICS.get(base)
+    return next((candidate for candidate in task_metrics if candidate.name == base), None) or METRICS.get(base)
 
 
 def get_metric_or_placeholder(name: str) -> Metric:
@@ -105,14 +109,17 @@ def get_metric_or_placeholder(name: str) -> Metric:
 
 
 def check_metric_name(name: str, *others: str) -> str | None:
-    """Return an error message if `name` is not a metric, else None. It suggests a close metric or one of `others`.
+    """Return an error message if `name` is not a metric, else None. The message suggests a similar name.
+
+    `others` are further names that may be suggested.
 
     >>> check_metric_name("test_acuracy")
     "'test_acuracy' is not a metric; did you mean 'test_accuracy'?"
     """
     if get_metric_definition(name) is not None:
         return None
-    return f"{name!r} is not a metric{did_you_mean(name, (*METRICS, *(f'test_{own}' for own in brought), *others))}"
+    candidates = (*METRICS, *(f"test_{task_metric}" for task_metric in brought), *others)
+    return f"{name!r} is not a metric{did_you_mean(name, candidates)}"
 
 
 def check_rankable(name: str) -> str | None:
@@ -133,17 +140,19 @@ def check_rankable(name: str) -> str | None:
 
 
 def select_task_metrics(names: Iterable[str]) -> list[str]:
-    """Select the test metrics other than loss and accuracy, followed by the main per-client statistics.
+    """From a run's metric names, select the test metrics other than loss and accuracy, and the per-client summaries.
 
     >>> select_task_metrics(["test_r2", "test_accuracy", "client_r2_mean", "client_r2_q10", "test_loss", "test_mse"])
     ['test_mse', 'test_r2', 'client_r2_mean']
     """
     names = {*names}
     task_metrics = {name for name in names if name.startswith("test_")} - {"test_accuracy", "test_loss"}
-    wanted = {
-        name for name in names if name.startswith(_CLIENTS) and name.endswith(("_mean", "_worst_decile", "_held_out"))
+    selected = {
+        name
+        for name in names
+        if name.startswith(_PER_CLIENT_PREFIXES) and name.endswith(("_mean", "_worst_decile", "_held_out"))
     }
-    return sorted(task_metrics) + sorted(wanted)
+    return sorted(task_metrics) + sorted(selected)
 
 
 def format_unit(name: str) -> str:
@@ -157,7 +166,7 @@ def format_unit(name: str) -> str:
 
 
 def get_display_name(name: str) -> str:
-    """Return a metric's display name. The tag `this`, which stands for the run's own strategy, is omitted.
+    """Return a metric's label for tables and plots. The tag `this`, which means the run's own strategy, is omitted.
 
     >>> get_display_name("test_accuracy")
     'test accuracy'
@@ -168,8 +177,8 @@ def get_display_name(name: str) -> str:
     >>> get_display_name("probe_variance.fedvarp")
     'variance of the applied update, fedvarp'
     """
-    words, tag = get_metric_or_placeholder(name).words, name.partition(".")[2]
-    return words if tag in ("", "this") else f"{words}, {tag}"
+    label, tag = get_metric_or_placeholder(name).words, name.partition(".")[2]
+    return label if tag in ("", "this") else f"{label}, {tag}"
 
 
 def get_metric_bounds(name: str) -> tuple[float, float]:
@@ -229,8 +238,8 @@ def columns(names: Iterable[str]) -> tuple[str, ...]:
     >>> columns(["test_loss", "cohort_size", "probe_variance.fedvarp"])
     ('round', 'cohort_size', 'test_loss')
     """
-    wanted = {metric.name for metric in map(find_metric, names) if metric.column} | {"round"}
-    return _sort_metric_names(wanted)
+    selected = {metric.name for metric in map(find_metric, names) if metric.column} | {"round"}
+    return _sort_metric_names(selected)
 
 
 def _sort_metric_names(names: Set[str]) -> tuple[str, ...]:
@@ -255,15 +264,15 @@ def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...
     >>> "num_late" in appearing(["server"]), "num_late" in appearing(["server", "clock"])
     (False, True)
     """
-    held = set(facts)
-    there = {name for name, metric in METRICS.items() if held.issuperset(metric.when) and not metric.tagged}
+    conditions = set(facts)
+    reported = {name for name, metric in METRICS.items() if conditions.issuperset(metric.when) and not metric.tagged}
     return _sort_metric_names(
-        there | {name for name in told if (metric := get_metric_definition(name)) is not None and not metric.tagged}
+        reported | {name for name in told if (metric := get_metric_definition(name)) is not None and not metric.tagged}
     )
 
 
 def describe_direction(name: str) -> str:
-    """Return a title suffix that says which direction is better, or an empty string if neither is.
+    """Return a title suffix that says whether higher or lower values of a metric are better, or "" if neither.
 
     >>> describe_direction("test_accuracy"), describe_direction("params_norm")
     ('; higher is better', '')
@@ -292,10 +301,10 @@ def higher_is_better(name: str) -> bool:
 
 
 def collect() -> None:
-    """Rebuild the registry from the modules of the package `measured`."""
+    """Rebuild the registry of metrics from the modules in `fedsim.metrics.measured`."""
     METRICS.clear()
-    found = [module.name for module in iter_modules(measured.__path__)]
-    for name in sorted(found, key=lambda name: (SUBJECTS.index(name) if name in SUBJECTS else len(SUBJECTS), name)):
+    modules = [module.name for module in iter_modules(measured.__path__)]
+    for name in sorted(modules, key=lambda name: (SUBJECTS.index(name) if name in SUBJECTS else len(SUBJECTS), name)):
         for metric in import_module(f"{measured.__name__}.{name}").METRICS:
             register(metric)
 

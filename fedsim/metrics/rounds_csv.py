@@ -22,12 +22,12 @@ from fedsim.system.files import atomic_write, build_write_error, reporting_disk_
 
 @cache
 def _find_count_columns(columns: tuple[str, ...]) -> frozenset[str]:
-    """Return the columns that hold counts."""
+    """Return the columns of rounds.csv that hold counts, which are written as integers."""
     return frozenset(name for name in columns if find_metric(name).whole)
 
 
 def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
-    """Format one row: counts as integers, and floats in the shortest form that parses back to the same value.
+    """Format a row of rounds.csv: counts as integers, and floats in the shortest form that loses no precision.
 
     >>> format_row(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
     '3,,2.0'
@@ -45,9 +45,9 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
 
 
 class RoundsCsv:
-    """Writer of rounds.csv during a run. It continues an existing file; call `truncate` to return to an earlier round.
+    """Writes rounds.csv during a run. It continues an existing file; call `truncate` to return to an earlier round.
 
-    Before a checkpoint of round r is committed, `sync` must have returned and `written` must be at least r.
+    Before a checkpoint of round r is committed, `sync` must have returned and `last_written_round` must be at least r.
     """
 
     def __init__(self, path: str | Path, columns: Sequence[str]) -> None:
@@ -70,15 +70,12 @@ class RoundsCsv:
         self.close()
 
     def truncate(self, round: int | None) -> None:
-        """Atomically truncate the file to rows 1..round (None: all complete rows). Rows after a gap are dropped too."""
+        """Atomically remove the rows after `round` from rounds.csv. With None, keep all complete, consecutive rows."""
         if round is not None:
             self.scalars.truncate(round)
-        rows = self._read()
-        keep = 0
-        for number, row in enumerate(rows, start=1):
-            if row.get("round") != str(number) or (round is not None and number > round):
-                break
-            keep = number
+        with reporting_disk_errors(self._path):
+            rows = read_rows(self._path)
+        keep = _count_consecutive_rounds(rows if round is None else rows[: max(round, 0)])
         self._waiting.clear()
         self.close()
         text = io.StringIO()
@@ -94,7 +91,7 @@ class RoundsCsv:
         self.written = keep
 
     def restore_if_missing(self) -> bool:
-        """Restore the file if it was removed or replaced. Returns whether it had to be restored.
+        """Write rounds.csv again if it was removed or replaced during the run, and return whether that was necessary.
 
         Raises
         ------
@@ -102,14 +99,14 @@ class RoundsCsv:
         """
         assert self._file is not None, "the file is closed"
         try:
-            ours = os.fstat(self._file.fileno())
+            opened = os.fstat(self._file.fileno())
             try:
-                there = os.stat(self._path)
+                on_disk = os.stat(self._path)
             except FileNotFoundError:
-                there = None
-            if ours.st_size != self._size:
+                on_disk = None
+            if opened.st_size != self._size:
                 raise DiskError(f"{self._path}: was modified by another process during the run, so its rows are lost")
-            if there is not None and (there.st_dev, there.st_ino) == (ours.st_dev, ours.st_ino):
+            if on_disk is not None and (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino):
                 return False
             atomic_write(self._path, os.pread(self._file.fileno(), self._size, 0))
             self._file.close()
@@ -119,7 +116,7 @@ class RoundsCsv:
         return True
 
     def add(self, round: int, values: Mapping[str, float], *, awaits_evaluation: bool = False) -> None:
-        """Add the values of a finished round. Rounds must be added in order."""
+        """Add the metrics of a finished round to rounds.csv. Rounds must be added in order."""
         assert round == self.written + len(self._waiting) + 1, (
             f"round {round} was added out of order; rounds must be consecutive"
         )
@@ -127,7 +124,7 @@ class RoundsCsv:
         self._write()
 
     def add_evaluation(self, round: int, values: Mapping[str, float]) -> None:
-        """Add the evaluation that a round is waiting for. Round 0, the initial model, has no row and is ignored."""
+        """Add a round's evaluation metrics to its row and write the row. Round 0, the initial model, has no row."""
         if round == 0:
             return
         assert self._waiting.get(round, ({}, False))[1], f"round {round} is not waiting for an evaluation"
@@ -135,7 +132,7 @@ class RoundsCsv:
         self._write()
 
     def sync(self) -> None:
-        """Flush the rows to disk."""
+        """Flush rounds.csv and scalars.csv to disk."""
         if self._file is not None:
             with reporting_disk_errors(self._path):
                 os.fsync(self._file.fileno())
@@ -152,27 +149,23 @@ class RoundsCsv:
     def _write(self) -> None:
         assert self._file is not None, "the file is closed"
         lines = []
-        while (found := self._waiting.get(self.written + 1)) is not None and not found[1]:
+        while (entry := self._waiting.get(self.written + 1)) is not None and not entry[1]:
             self.written += 1
             del self._waiting[self.written]
-            values = found[0] | {"round": self.written}
+            values = entry[0] | {"round": self.written}
             lines.append(format_row(self._columns, values))
         if lines:
-            left = memoryview(("\n".join(lines) + "\n").encode())
-            self._size += len(left)
+            remaining = memoryview(("\n".join(lines) + "\n").encode())
+            self._size += len(remaining)
             try:
-                while left:  # On a full disk, one write is partial and only the next one fails.
-                    left = left[self._file.write(left) :]
+                while remaining:  # On a full disk, one write is partial and only the next one fails.
+                    remaining = remaining[self._file.write(remaining) :]
             except OSError as error:
                 raise build_write_error(self._path, error) from error
 
-    def _read(self) -> list[dict[str, str]]:
-        with reporting_disk_errors(self._path):
-            return read_rows(self._path)
-
 
 def read_rows(path: Path) -> list[dict[str, str]]:
-    """Return the complete, numeric rows of a file, or an empty list if the file does not exist."""
+    """Return the complete, numeric rows of a rounds.csv file, or an empty list if the file does not exist."""
     if not path.exists():
         return []
     text = path.read_text(encoding="utf-8", errors="replace")
@@ -189,7 +182,7 @@ def read_rows(path: Path) -> list[dict[str, str]]:
 
 
 def _are_numbers(cells: Iterable[str]) -> bool:
-    """Whether all cells are empty or numbers."""
+    """Return whether all cells of a row are empty or numbers."""
     try:
         list(map(float, filter(None, cells)))
     except ValueError:
@@ -198,9 +191,9 @@ def _are_numbers(cells: Iterable[str]) -> bool:
 
 
 def count_complete_rounds(path: Path) -> int:
-    """Return the number of consecutive complete rows, starting at round 1."""
-    count = 0
-    for count, row in enumerate(read_rows(path), start=1):
-        if row.get("round") != str(count):
-            return count - 1
-    return count
+    """Return how many consecutive rounds, starting at round 1, have a complete row in a rounds.csv file."""
+    return _count_consecutive_rounds(read_rows(path))
+
+
+def _count_consecutive_rounds(rows: Sequence[Mapping[str, str]]) -> int:
+    return next((index for index, row in enumerate(rows) if row.get("round") != str(index + 1)), len(rows))

@@ -1,7 +1,8 @@
-"""Write and read scalars.csv: the scalars that clients send instead of vectors, from which a run can be replayed.
+"""Write and read scalars.csv, which logs the few numbers that clients send instead of a whole model update.
 
-The header is `round,client,scalars`, followed by one line per received reply. The scalars are the values that the
-server decoded, separated by spaces, in the shortest form that parses back to the same float32.
+Zeroth-order methods send such scalars, and the file allows a run to be replayed. The header is `round,client,scalars`,
+followed by one line per received reply. The scalars are the values that the server decoded, separated by spaces, in the
+shortest form that parses back to the same float32.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ Numbers = npt.NDArray[np.float32]
 
 
 class ScalarsCsv:
-    """Writer of scalars.csv during a run. The file is created when the first line is added."""
+    """Writes scalars.csv, the log of the scalars that clients send instead of whole updates, during a run."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -35,33 +36,33 @@ class ScalarsCsv:
                 file.write("".join(lines if file.tell() else [HEADER, *lines]))
 
     def truncate(self, round: int) -> None:
-        """Keep the lines of rounds 1..round only."""
+        """Remove the lines of all rounds after `round` from scalars.csv."""
         if self._path.exists():
             with reporting_disk_errors(self._path):
-                kept = [line for line in _complete_lines(self._path) if int(line.partition(",")[0]) <= round]
-            atomic_write(self._path, (HEADER + "".join(kept)).encode())
+                lines = [line for line in _read_complete_lines(self._path) if int(line.partition(",")[0]) <= round]
+            atomic_write(self._path, (HEADER + "".join(lines)).encode())
 
     def sync(self) -> None:
-        """Flush the lines to disk."""
+        """Flush scalars.csv to disk."""
         if self._path.exists():
             with reporting_disk_errors(self._path), self._path.open("rb") as file:
                 os.fsync(file.fileno())
 
 
-def _complete_lines(path: Path) -> list[str]:
-    """Return the complete lines, without the header."""
+def _read_complete_lines(path: Path) -> list[str]:
+    """Return the lines of a scalars.csv file, without the header and without an unfinished last line."""
     return [line for line in path.read_text(encoding="utf-8").splitlines(keepends=True)[1:] if line.endswith("\n")]
 
 
 def read_scalars(path: Path) -> Mapping[tuple[int, int], Numbers]:
-    """Return the scalars by (round, client).
+    """Read a scalars.csv file, and return the scalars that the clients sent, by (round, client).
 
     Raises
     ------
     ValueError : a line is malformed.
     """
-    found = {}
-    for line in _complete_lines(path):
+    scalars = {}
+    for line in _read_complete_lines(path):
         round, client, numbers = line.rstrip("\n").split(",")
-        found[int(round), int(client)] = np.array(numbers.split(), np.float32)
-    return found
+        scalars[int(round), int(client)] = np.array(numbers.split(), np.float32)
+    return scalars

@@ -1,7 +1,8 @@
-"""The spool: an append-only JSON Lines file in the run folder that buffers events while the store is unavailable.
+"""The spool: a JSON Lines file in the run folder that buffers events while the results database is unavailable.
 
-The file exists only while it holds undelivered events. Its first line names the store. A process locks the file while
-it has it open, so another process can deliver the events of a killed run without touching those of a running one.
+The file exists only while it holds undelivered events. Its first line names the database (the store). A process locks
+the file while it has it open, so another process can deliver the events of a killed run without touching those of a
+running one.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def _encode_header(store: str) -> bytes:
 
 
 def read_header(line: bytes, path: Path) -> dict[str, Any]:
-    """Return the content of a spool's first line, or an empty dict if the line is not a complete header.
+    """Parse the first line of a file of undelivered events (a spool). Return {} if it is not a complete header.
 
     Raises
     ------
@@ -53,7 +54,10 @@ def read_header(line: bytes, path: Path) -> dict[str, Any]:
 
 
 class Spool:
-    """A file that buffers a run's undelivered events. Any thread may call `append`; only one at a time `deliver`."""
+    """A file that buffers a run's events until the database or service can receive them.
+
+    Any thread may call `append`, but only one thread at a time may call `deliver`.
+    """
 
     def __init__(self, path: str | Path, store: str = "") -> None:
         self.path = Path(path)
@@ -64,33 +68,33 @@ class Spool:
 
     @property
     def has_undelivered_events(self) -> bool:
-        """Whether there are undelivered events."""
+        """Whether the buffer file exists, which means that it holds events that still have to be delivered."""
         return self._file is not None or self.path.exists()
 
     def read_target_address(self) -> str:
-        """Return the address of the store that the events are meant for, or '' if the file has no header."""
+        """Return the address of the database or service that the buffered events are for, or '' if it is unknown."""
         with open(self.path, "rb") as file:
             first = file.readline()
         return str(read_header(first, self.path).get("store", ""))
 
     def append(self, events: Sequence[Event]) -> None:
-        """Append events and flush them to disk. On an OSError, none of them is appended."""
+        """Append events to the buffer file and flush it to disk. On an OSError, none of them is appended."""
         content = "".join(to_json(event) + "\n" for event in events).encode()
         with self._mutex:
             file = self._open(create=True)
             end = os.lseek(file, 0, os.SEEK_END)
             header = b"" if end else _encode_header(self._store)
             try:
-                left = memoryview(header + content)
-                while left:
-                    left = left[os.write(file, left) :]
+                remaining = memoryview(header + content)
+                while remaining:
+                    remaining = remaining[os.write(file, remaining) :]
                 os.fsync(file)
             except OSError:
                 os.ftruncate(file, end)  # a full disk may have taken half a line
                 raise
 
     def deliver(self, write: Callable[[Sequence[Event]], None]) -> int:
-        """Pass all events to `write` in order, remove the file, and return the number of events.
+        """Pass all buffered events to `write` in order, remove the buffer file, and return the number of events.
 
         Exceptions from `write` propagate. This object does not resend batches that were accepted. Another process may,
         which is safe because events are idempotent. Invalid lines are moved to a file with the suffix `.unreadable`.
@@ -111,7 +115,7 @@ class Spool:
             self._delivered = end  # Advance only after `write` succeeded, so that a failed batch is retried.
 
     def close(self) -> None:
-        """Close and unlock the file. Undelivered events stay in it."""
+        """Close and unlock the buffer file. Undelivered events stay in it."""
         with self._mutex:
             if self._file is not None:
                 os.close(self._file)
@@ -162,9 +166,11 @@ class Spool:
             try:
                 yield from_json(line)
             except ValueError as error:
-                aside = self.path.with_suffix(".unreadable")
-                log.warning("%s: a line is not a valid event (%s); it was moved to %s", self.path, error, aside.name)
-                with open(aside, "ab") as file:
+                invalid_file = self.path.with_suffix(".unreadable")
+                log.warning(
+                    "%s: a line is not a valid event (%s); it was moved to %s", self.path, error, invalid_file.name
+                )
+                with open(invalid_file, "ab") as file:
                     file.write(line)
 
     def _remove(self) -> None:
@@ -180,9 +186,9 @@ def _trim_unfinished_line(file: int) -> None:
     keep = size
     while keep:
         step = min(keep, 1 << 16)
-        place = os.pread(file, step, keep - step).rfind(b"\n")
-        if place >= 0:
-            keep = keep - step + place + 1
+        newline = os.pread(file, step, keep - step).rfind(b"\n")
+        if newline >= 0:
+            keep = keep - step + newline + 1
             break
         keep -= step
     if keep < size:

@@ -59,7 +59,7 @@ def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any
     """
     missing = REQUIRED - summary.keys()
     assert not missing, f"the summary lacks the required keys {sorted(missing)}"
-    assert summary["status"] in STATUSES, f"{summary['status']} is not a valid status"
+    assert summary["status"] in STATUSES, f"{summary['status']} is not a valid status; use one of {STATUSES}"
     content = _encode_with_checksum(to_json_types(summary))
     atomic_write(path, content)
     return {**summary, SEAL: json.loads(content)[SEAL]}
@@ -131,10 +131,10 @@ def altered(path: Path) -> bool:
 
 def _encode_with_checksum(summary: dict[str, Any]) -> bytes:
     rest = {key: value for key, value in summary.items() if key != SEAL}
-    seal = sha256(json.dumps(rest, allow_nan=False).encode()).hexdigest()
-    return (json.dumps({**rest, SEAL: seal}, indent=2) + "\n").encode()
+    checksum = sha256(json.dumps(rest, allow_nan=False).encode()).hexdigest()
+    return (json.dumps({**rest, SEAL: checksum}, indent=2) + "\n").encode()
 
 
-def _build_damaged_file_error(path: Path, how: str) -> ScenarioError:
+def _build_damaged_file_error(path: Path, problem: str) -> ScenarioError:
     advice = "remove it and run `fedsim resume` to continue from the last checkpoint"
-    return ScenarioError(" ".join(f"{path}: {how}; the file is damaged: {advice}".split()))
+    return ScenarioError(" ".join(f"{path}: {problem}; the file is damaged: {advice}".split()))

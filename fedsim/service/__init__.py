@@ -1,5 +1,5 @@
-"""The HTTP service of `fedsim serve`: a REST API, a live dashboard and Prometheus metrics for a run database.
+"""The HTTP service of `fedsim serve`: a REST API, a live dashboard and Prometheus metrics for a results database.
 
-It also receives events from runs on other machines. Only this package imports FastAPI, and only `fedsim serve` loads
-it.
+The service also receives events from runs on other machines. Only this package imports FastAPI, and only
+`fedsim serve` loads this package.
 """

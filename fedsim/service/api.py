@@ -32,7 +32,7 @@ RoundNumber = Annotated[int, Query(ge=0, le=10**9)]
 
 @dataclass
 class ServiceState:
-    """State shared by the routes: the store, the write lock, the limit on open streams, and the shutdown signal."""
+    """The state that all routes share: the database, its write lock, the limit on streams, and the shutdown flag."""
 
     store: Store
     writes: bool = True
@@ -44,22 +44,25 @@ class ServiceState:
     def run(self, run: str) -> dict[str, Any]:
         """Return a run's details. Raises HTTPException 404 if the id is unknown or malformed."""
         # Check the id first, because PostgreSQL raises an error on a NUL character.
-        found = (
+        details = (
             queries.read_run_details(self.store, run) if len(run) <= 64 and "\0" not in run and run.isascii() else None
         )
-        if found is None:
-            raise HTTPException(404, "there is no such run")
-        return found
+        if details is None:
+            raise HTTPException(404, "there is no run with this id; GET /api/runs lists the runs")
+        return details
 
     def counting_stream(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
-        """Count a stream against the limit while it is open. Raises HTTPException 503 if too many are open."""
+        """Count an event stream against the limit on open streams until it ends.
+
+        Raise HTTP 503 if the limit is reached.
+        """
         if not self.streams.acquire(blocking=False):
             raise HTTPException(503, f"{MAX_STREAMS} streams are already open; try again later", {"retry-after": "10"})
         return live.limited(source, self.streams.release)
 
 
 def build_routes(state: ServiceState) -> APIRouter:
-    """Return the routes under /api."""
+    """Return the FastAPI router with all routes under /api."""
     router = APIRouter(prefix="/api", responses=ASKED)
     _add_collection_routes(router, state)
     _add_run_routes(router, state)
@@ -97,7 +100,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         ] = False,
     ) -> list[dict[str, Any]]:
         """List runs, newest first. The header X-Total-Count has the total number of matching runs."""
-        which = RunFilter(
+        run_filter = RunFilter(
             _remove_nul_characters(text),
             _remove_nul_characters(strategy),
             status,
@@ -105,25 +108,26 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
             tag,
             _remove_nul_characters(beside),
         )
-        found, total = queries.list_runs(state.store, which, limit, offset)
+        rows, total = queries.list_runs(state.store, run_filter, limit, offset)
         response.headers["x-total-count"] = str(total)
         if spark:
-            chosen = queries.find_headline_metrics(state.store, [row["id"] for row in found])
-            curves = queries.read_sparklines(state.store, chosen, spark)
-            for row in found:
-                row["spark"] = {"metric": chosen.get(row["id"]), "values": curves.get(row["id"], [])}
+            main_metrics = queries.find_headline_metrics(state.store, [row["id"] for row in rows])
+            curves = queries.read_sparklines(state.store, main_metrics, spark)
+            for row in rows:
+                row["spark"] = {"metric": main_metrics.get(row["id"]), "values": curves.get(row["id"], [])}
         if differs:
-            apart = find_distinguishing_settings(state.store.runs([row["id"] for row in found]))
-            for row in found:
-                row["differs"] = apart.get(row["id"], "")
-        return found
+            differences = find_distinguishing_settings(state.store.runs([row["id"] for row in rows]))
+            for row in rows:
+                row["differs"] = differences.get(row["id"], "")
+        return rows
 
     @router.get("/compare", responses=MISSING)
     def compare(
         run: Annotated[list[str], Query(max_length=MOST_COMPARED, description="Run ids; repeat for each")],
         metric: Annotated[str, Query(max_length=200)] = "test_accuracy",
         x: Annotated[
-            overlay.Axis, Query(description="Rounds, simulated seconds, bytes, or seconds of training")
+            overlay.Axis,
+            Query(description="The x axis: rounds, simulated time, client updates, bytes or training time"),
         ] = "round",
         points: Points = 400,
     ) -> Response:
@@ -132,8 +136,10 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         Non-finite values are null. Differences are relative to the first group and paired by seed.
         """
         # Remove duplicates but keep the order, because the first group is the baseline.
-        about = [_build_run_description(state.run(one)) for one in dict.fromkeys(run)]
-        return JSONResponse(overlay.build_overlay(state.store, about, _remove_nul_characters(metric) or "", x, points))
+        descriptions = [_build_run_description(state.run(run_id)) for run_id in dict.fromkeys(run)]
+        return JSONResponse(
+            overlay.build_overlay(state.store, descriptions, _remove_nul_characters(metric) or "", x, points)
+        )
 
     @router.post("/events", status_code=200, responses=FOREIGN)
     def events(batch: EventBatch, request: Request) -> dict[str, int]:
@@ -146,24 +152,24 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
             raise HTTPException(
                 503, "the store is read-only, so this server cannot record events", {"retry-after": "60"}
             )
-        read = [event.read() for event in batch.root]
-        if read:
+        decoded = [event.to_event() for event in batch.root]
+        if decoded:
             try:
                 with state.lock:  # Serialize writes here, because waiting in the database can time out.
-                    state.store.write(read, request.state.sender)
+                    state.store.write(decoded, request.state.sender)
             except RunOwnershipError as error:
                 raise HTTPException(403, str(error)) from error
-        return {"recorded": len(read)}
+        return {"recorded": len(decoded)}
 
 
 def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
     @router.get("/runs/{run}", responses=MISSING)
     def one(run: str) -> dict[str, Any]:
         """Return a run's settings, status, versions, hashes, summary and metric names."""
-        found = state.run(run)
+        details = state.run(run)
         return {
-            **found,
-            "summary": to_json_types(found["summary"]),
+            **details,
+            "summary": to_json_types(details["summary"]),
             "metrics": queries.list_metric_names(state.store, run),
         }
 
@@ -196,7 +202,7 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         state.run(run)
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
         parts = queries.read_series(state.store, wanted)
-        return {name: live.downsample(found, points) for (_, name), found in parts.items()}
+        return {name: live.downsample(points_of_metric, points) for (_, name), points_of_metric in parts.items()}
 
     @router.get("/runs/{run}/notices", responses=MISSING)
     def notices(run: str, limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000) -> list[dict[str, Any]]:
@@ -249,16 +255,16 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
 
 def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
-    def known(run: str) -> AsyncIterator[ServerSentEvent]:
+    def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
         state.run(run)
         return state.counting_stream(live.run_changes(state.store, run, 400, state.poll_s, state.closing.is_set))
 
-    def all_runs() -> AsyncIterator[ServerSentEvent]:
+    def open_list_stream() -> AsyncIterator[ServerSentEvent]:
         return state.counting_stream(live.list_changes(state.store, state.poll_s, state.closing.is_set))
 
     @router.get("/stream", responses=declare_json_errors(ASKED), response_class=EventSourceResponse)
     async def stream(
-        source: Annotated[AsyncIterator[ServerSentEvent], Depends(all_runs)],
+        source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_list_stream)],
     ) -> AsyncIterator[ServerSentEvent]:
         """Stream a `changed` event immediately, and whenever a run starts, advances or ends."""
         async for event in source:
@@ -268,22 +274,22 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
         "/runs/{run}/stream", responses=declare_json_errors({**ASKED, **MISSING}), response_class=EventSourceResponse
     )
     async def run_stream(
-        source: Annotated[AsyncIterator[ServerSentEvent], Depends(known)],
+        source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_run_stream)],
     ) -> AsyncIterator[ServerSentEvent]:
         """Stream a `snapshot` of a run's curves, then `rounds` events with new values, and finally `end`."""
         async for event in source:
             yield event
 
 
-def _build_run_description(found: dict[str, Any]) -> RunDescription:
+def _build_run_description(details: dict[str, Any]) -> RunDescription:
     return RunDescription(
-        found["id"],
-        found["name"],
-        found["strategy"],
-        found["seed"],
-        found["scenario"],
-        found["status"],
-        found["started"] or 0.0,
+        details["id"],
+        details["name"],
+        details["strategy"],
+        details["seed"],
+        details["scenario"],
+        details["status"],
+        details["started"] or 0.0,
     )
 
 
@@ -299,8 +305,8 @@ def _stream_csv(store: Store, run: str) -> Iterator[str]:
     for metric in queries.list_metric_names(store, run):
         parts = queries.read_series(store, {(run, metric): -1})
         for rounds, values in parts.values():
-            about, named = escape_formula(run), escape_formula(metric)
-            names = [about] * len(rounds), rounds.tolist(), [named] * len(rounds), map(repr, values.tolist())
+            run_cell, metric_cell = escape_formula(run), escape_formula(metric)
+            names = [run_cell] * len(rounds), rounds.tolist(), [metric_cell] * len(rounds), map(repr, values.tolist())
             writer.writerows(zip(*names, strict=True))
         yield text.getvalue()
         text.seek(0)

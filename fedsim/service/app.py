@@ -17,7 +17,7 @@ from fedsim.store.database import Store
 
 
 def create_app(store: Store, access: AccessRules | None = None, *, writes: bool = True, poll_s: float = 0.5) -> FastAPI:
-    """Return the FastAPI application for an open store. The caller remains responsible for closing the store.
+    """Return the FastAPI application that serves an open results database. The caller must close the database.
 
     Parameters
     ----------
@@ -34,22 +34,22 @@ def create_app(store: Store, access: AccessRules | None = None, *, writes: bool 
         redoc_url=None,
         redirect_slashes=False,
     )
-    app.state.desk = ServiceState(store, writes, poll_s)
-    app.include_router(build_routes(app.state.desk))
+    app.state.service = ServiceState(store, writes, poll_s)
+    app.include_router(build_routes(app.state.service))
     _add_page_routes(app)
     _add_monitoring_routes(app, store)
 
     @app.exception_handler(RequestValidationError)
-    async def malformed(_: Request, error: RequestValidationError) -> Response:
+    async def report_invalid_request(_: Request, error: RequestValidationError) -> Response:
         problems = [
-            {"at": ".".join(map(str, one["loc"]))[:200], "problem": str(one["msg"])[:500]}
-            for one in error.errors()[:20]
+            {"at": ".".join(map(str, problem["loc"]))[:200], "problem": str(problem["msg"])[:500]}
+            for problem in error.errors()[:20]
         ]
-        broken = any(one["type"] == "json_invalid" for one in error.errors())
-        return JSONResponse({"detail": problems}, 400 if broken else 422)
+        is_invalid_json = any(problem["type"] == "json_invalid" for problem in error.errors())
+        return JSONResponse({"detail": problems}, 400 if is_invalid_json else 422)
 
     @app.exception_handler(queries.Unreachable)
-    async def unreachable(_: Request, error: queries.Unreachable) -> Response:
+    async def report_unavailable_store(_: Request, error: queries.Unreachable) -> Response:
         reason = " ".join(str(getattr(error, "orig", None) or "no answer").split())[:300]
         return JSONResponse({"detail": f"the store is temporarily unavailable: {reason}"}, 503, {"retry-after": "2"})
 
@@ -72,7 +72,7 @@ def _add_page_routes(app: FastAPI) -> None:
 def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
     @app.get("/healthz", responses=EVERYWHERE)
     def health() -> dict[str, str]:
-        """Return `ok` if the store responds."""
+        """Return the status `ok` if the results database responds."""
         queries.read_change_fingerprint(store)
         return {"status": "ok"}
 

@@ -1,4 +1,4 @@
-"""The dashboard's static files, from fedsim and plotly. A path from a request is never opened."""
+"""The dashboard's static files, from fedsim and plotly. Only listed files are served, never a path from a request."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ class Asset:
 
     @cached_property
     def content(self) -> bytes:
-        """The file's bytes, read on first use."""
+        """The bytes of the static file, read on first use."""
         return files(self.package).joinpath(self.path).read_bytes()
 
     @cached_property
     def gzipped(self) -> bytes:
-        """The content compressed with gzip."""
+        """The bytes of the static file, compressed with gzip."""
         return gzip.compress(self.content, 6, mtime=0)  # no timestamp, so the output is reproducible
 
     @cached_property
     def etag(self) -> str:
-        """The ETag, a hash of the content."""
+        """The HTTP ETag of the static file, which is a hash of its content."""
         return f'"{sha256(self.content).hexdigest()[:20]}"'
 
     def build_response(self, request: Request) -> Response:
@@ -61,7 +61,7 @@ class DisplayNamesModule(Asset):
 
     @cached_property
     def content(self) -> bytes:
-        """The module's source, which exports `TITLES`."""
+        """The JavaScript source, which exports the metrics' display names as `TITLES`."""
         titles = {name: metric.words for name, metric in METRICS.items()}
         return f"export const TITLES = {json.dumps(titles)};\n".encode()
 

@@ -8,7 +8,7 @@ from pydantic import BaseModel, Field
 
 
 class Refusal(BaseModel):
-    """The reason why a request was rejected, in one line."""
+    """The body of an HTTP error response, with the reason in one line."""
 
     detail: str
 
@@ -21,7 +21,7 @@ class RefusalDetail(BaseModel):
 
 
 class Malformed(BaseModel):
-    """The first validation errors of a malformed request."""
+    """The body of the HTTP response to a malformed request, with up to 20 validation errors."""
 
     detail: Annotated[list[RefusalDetail], Field(max_length=20)]
 
@@ -29,9 +29,9 @@ class Malformed(BaseModel):
 Answers = dict[int | str, dict[str, Any]]
 
 
-def _declare_response(what: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
+def _declare_response(description: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
     declared = {} if header is None else {"headers": {header: {"required": True, "schema": {"type": "string"}}}}
-    return {"description": what, "model": model, **declared}
+    return {"description": description, "model": model, **declared}
 
 
 EVERYWHERE: Answers = {
@@ -52,9 +52,9 @@ MISSING: Answers = {404: _declare_response("There is no such run")}
 FOREIGN: Answers = {403: _declare_response("The run was started by another sender; nothing was recorded")}
 
 
-def declare_json_errors(answers: Answers) -> Answers:
-    """Declare errors as JSON for a route whose successful response is text."""
-    return {status: _to_json(declared) for status, declared in answers.items()}
+def declare_json_errors(responses: Answers) -> Answers:
+    """Return OpenAPI declarations that mark the error responses as JSON, for a route that otherwise returns text."""
+    return {status: _to_json(declared) for status, declared in responses.items()}
 
 
 def _to_json(declared: dict[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Pydantic models for incoming events. Every field is validated before it reaches the store."""
+"""Pydantic models that validate the events sent to POST /api/events before they reach the database."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from pydantic import (
     model_validator,
 )
 
-from fedsim.metrics.event_json import array_from_bytes
-from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.event_json import from_plain
+from fedsim.metrics.events import Event
 from fedsim.service.tally import MAX_EVENTS
 
 LATEST_S = 253_370_764_800
@@ -61,12 +61,12 @@ Number = Annotated[
 Values = Annotated[dict[MetricName, Number], Field(max_length=2_000)]
 
 
-class _Strict(BaseModel):
+class _StrictModel(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-class Array(_Strict):
-    """An array: little-endian bytes in base64, C order."""
+class Array(_StrictModel):
+    """A NumPy array in a request: its dtype, its shape, and its little-endian bytes in C order, encoded in base64."""
 
     dtype: Literal["<i8", "<i4", "<i2", "|i1", "<u8", "<u4", "<u2", "|u1", "<f8", "<f4", "|b1"]
     shape: Annotated[list[Count], Field(max_length=3)]
@@ -86,21 +86,21 @@ class Array(_Strict):
             )
         return self
 
-    def read(self) -> Any:
-        """Decode the data into a NumPy array."""
-        return array_from_bytes(self.dtype, list(self.shape), base64.b64decode(self.data))
-
 
 Vectors = Annotated[dict[VectorName, Array], Field(max_length=50)]
 
 
-class _Event(_Strict):
+class _Event(_StrictModel):
     run: RunId
     wall_time: Seconds
 
+    def to_event(self) -> Event:
+        """Convert this validated item of a request to the event that the database stores."""
+        return from_plain(self.model_dump())
+
 
 class Started(_Event):
-    """A run has started or resumed."""
+    """The event that reports that a run has started or resumed."""
 
     event: Literal["RunStarted"]
     name: Line
@@ -115,41 +115,27 @@ class Started(_Event):
     folder: Line = ""
     store: Line = ""
 
-    def read(self) -> Event:
-        """Convert this validated request item to a `RunStarted` event."""
-        return RunStarted(**self.model_dump(exclude={"event"}))
-
 
 class Done(_Event):
-    """A training round has finished."""
+    """The event that reports the metrics of a finished training round."""
 
     event: Literal["RoundDone"]
     round: Round
     values: Values
     vectors: Vectors = Field(default_factory=dict)
 
-    def read(self) -> Event:
-        """Convert this validated request item to a `RoundDone` event."""
-        vectors = {name: array.read() for name, array in self.vectors.items()}
-        return RoundDone(run=self.run, round=self.round, values=self.values, vectors=vectors, wall_time=self.wall_time)
-
 
 class EvaluatedEvent(_Event):
-    """The model after a round was evaluated."""
+    """The event that reports the metrics from evaluating the model after a round."""
 
     event: Literal["Evaluated"]
     round: Round
     values: Values
     vectors: Vectors = Field(default_factory=dict)
 
-    def read(self) -> Event:
-        """Convert this validated request item to an `Evaluated` event."""
-        vectors = {name: array.read() for name, array in self.vectors.items()}
-        return Evaluated(run=self.run, round=self.round, values=self.values, vectors=vectors, wall_time=self.wall_time)
-
 
 class Noticed(_Event):
-    """Something unexpected happened, such as a crash or a retry."""
+    """The event that reports something unexpected in a run, such as a crash or a retry."""
 
     event: Literal["Notice"]
     round: Round
@@ -159,24 +145,16 @@ class Noticed(_Event):
     host: Annotated[str, Field(max_length=200)] | None = None
     attempt: Round = 0
 
-    def read(self) -> Event:
-        """Convert this validated request item to a `Notice` event."""
-        return Notice(**self.model_dump(exclude={"event"}))
-
 
 class Voided(_Event):
-    """The run was rolled back. Events of later rounds are discarded."""
+    """The event that reports that a run has returned to a checkpoint. The results of later rounds are discarded."""
 
     event: Literal["RolledBack"]
     round: Round
 
-    def read(self) -> Event:
-        """Convert this validated request item to a `RolledBack` event."""
-        return RolledBack(run=self.run, round=self.round, wall_time=self.wall_time)
-
 
 class Ended(_Event):
-    """A run has ended."""
+    """The event that reports the final status and the summary of a run."""
 
     event: Literal["RunEnded"]
     status: Literal["completed", "stopped", "diverged", "interrupted", "failed"]
@@ -191,10 +169,6 @@ class Ended(_Event):
                 return self
         raise ValueError(f"summary is nested deeper than {DEEPEST} levels")
 
-    def read(self) -> Event:
-        """Convert this validated request item to a `RunEnded` event."""
-        return RunEnded(run=self.run, status=self.status, summary=self.summary, wall_time=self.wall_time)
-
 
 def _list_children(value: Any) -> list[Any]:
     return list(value.values()) if isinstance(value, dict) else value if isinstance(value, list) else []
@@ -205,4 +179,4 @@ AnyEvent = Annotated[Started | Done | EvaluatedEvent | Noticed | Voided | Ended,
 
 
 class EventBatch(RootModel[Annotated[list[AnyEvent], FailFast(), Field(max_length=MAX_EVENTS)]]):
-    """A list of events, in order. Validation stops at the first malformed event."""
+    """The body of POST /api/events: a list of events in order. Validation stops at the first malformed event."""

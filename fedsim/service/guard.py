@@ -38,7 +38,7 @@ HEADERS = {
 
 @dataclass(frozen=True)
 class RequestLimits:
-    """Size and time limits for one request."""
+    """The size and time limits for one HTTP request."""
 
     body_bytes: int = 32_000_000
     query_bytes: int = 8_000
@@ -48,7 +48,9 @@ class RequestLimits:
 
 @dataclass(frozen=True)
 class AccessRules:
-    """The access rules. Without a token, the check of the host name protects against DNS rebinding.
+    """Who may use the HTTP service: the accepted tokens, host names and request sizes.
+
+    Without a token, the check of the host name protects against DNS rebinding.
 
     Attributes
     ----------
@@ -67,28 +69,31 @@ class AccessRules:
 
     @property
     def tokens(self) -> list[str]:
-        """The valid tokens: each comma-separated part of `token`, and the whole text, which clients may send as is."""
+        """The valid access tokens: each comma-separated part of the setting `token`, and also its whole text."""
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
 
-    def is_valid_token(self, given: str) -> bool:
-        """Return whether `given` is a valid token, using a constant-time comparison."""
+    def is_valid_token(self, token_text: str) -> bool:
+        """Return whether a token from a request is valid. The comparison takes constant time."""
         # Build the whole list, because `any` on a generator would stop at the first match.
-        fits = [hmac.compare_digest(_hash_text(given), _hash_text(token)) for token in self.tokens]
-        return any(fits)
+        matches = [hmac.compare_digest(_hash_text(token_text), _hash_text(token)) for token in self.tokens]
+        return any(matches)
 
     def identify_sender(self, headers: Headers) -> str | None:
-        """Return the sender's identity from the bearer token or session cookie, or None if it is not authenticated."""
+        """Return the hash of a request's access token, from its header or cookie, or None if it has no valid token.
+
+        If the service needs no token, every request has the anonymous identity "".
+        """
         if self.token is None:
             return NOBODY
-        kind, _, given = headers.get("authorization", "").partition(" ")
-        if kind.lower() == "bearer" and self.is_valid_token(given.strip()):
-            return hash_token(given.strip())
+        kind, _, token_text = headers.get("authorization", "").partition(" ")
+        if kind.lower() == "bearer" and self.is_valid_token(token_text.strip()):
+            return hash_token(token_text.strip())
         cookie = _hash_text(_read_cookie(headers))
-        fitting = [
+        matching = [
             token for token in self.tokens if hmac.compare_digest(cookie, _hash_text(build_session_cookie(token)))
         ]
-        return hash_token(fitting[0]) if fitting else None
+        return hash_token(matching[0]) if matching else None
 
 
 def build_session_cookie(token: str) -> str:
@@ -102,10 +107,10 @@ def _hash_text(text: str) -> bytes:
 
 def _read_cookie(headers: Headers) -> str:
     try:
-        found = SimpleCookie(headers.get("cookie", "")).get(COOKIE)
+        cookie = SimpleCookie(headers.get("cookie", "")).get(COOKIE)
     except CookieError:
         return ""
-    return "" if found is None else found.value
+    return "" if cookie is None else cookie.value
 
 
 class _RefusedError(Exception):
@@ -124,15 +129,15 @@ class AccessMiddleware:
         if scope["type"] != "http":  # Lifespan events. The service has no WebSockets.
             await self._app(scope, receive, send)
             return
-        begun = False
+        response_started = False
         refusal: Response | None = None
 
-        async def safely(message: Message) -> None:
-            nonlocal begun
-            if refusal is not None and not begun:
+        async def send_with_headers(message: Message) -> None:
+            nonlocal response_started
+            if refusal is not None and not response_started:
                 return  # Discard the application's response to a truncated body.
             if message["type"] == "http.response.start":
-                begun = True
+                response_started = True
                 headers = MutableHeaders(scope=message)
                 for name, value in HEADERS.items():
                     headers.setdefault(name, value)
@@ -143,9 +148,9 @@ class AccessMiddleware:
         headers = Headers(scope=scope)
         sender = self._access.identify_sender(headers)
         scope.setdefault("state", {})["sender"] = sender
-        refused = self._check_request(scope, headers, sender)
-        if refused is not None:
-            await refused(scope, receive, safely)
+        rejection = self._check_request(scope, headers, sender)
+        if rejection is not None:
+            await rejection(scope, receive, send_with_headers)
             return
         limit = self._access.limits.body_bytes
         if scope["path"] == "/login" and scope["method"] == "POST" and self._access.token is not None:
@@ -153,44 +158,47 @@ class AccessMiddleware:
                 async with asyncio.timeout(self._access.limits.login_s):
                     response = await self._login(receive)
             except TimeoutError:
-                response = _error_response(408, "the login request timed out")
-            await response(scope, receive, safely)
+                response = _build_error_response(408, "the login request timed out")
+            await response(scope, receive, send_with_headers)
             return
-        counted, tally = 0, JsonTokenCounter()
+        received_bytes, counter = 0, JsonTokenCounter()
 
-        async def measured() -> Message:
-            nonlocal counted, refusal
+        async def receive_with_limits() -> Message:
+            nonlocal received_bytes, refusal
             message = await receive()
             body = message.get("body", b"")
-            counted += len(body)  # content-length may be missing, or wrong
-            refusal = _build_too_large_response(limit) if counted > limit else _check_body_piece(tally, body)
+            received_bytes += len(body)  # content-length may be missing, or wrong
+            refusal = _build_too_large_response(limit) if received_bytes > limit else _check_body_chunk(counter, body)
             if refusal is not None:
                 raise _RefusedError
             return message
 
         with suppress(_RefusedError):
-            await self._app(scope, measured, safely)
-        if refusal is not None and not begun:
-            answer, refusal = refusal, None  # Clear it first, or `safely` would discard this response too.
-            await answer(scope, receive, safely)
+            await self._app(scope, receive_with_limits, send_with_headers)
+        if refusal is not None and not response_started:
+            error_response, refusal = (
+                refusal,
+                None,
+            )  # Clear it first, or `send_with_headers` would discard this response too.
+            await error_response(scope, receive, send_with_headers)
 
     def _check_request(self, scope: Scope, headers: Headers, sender: str | None) -> Response | None:
         access = self._access
         if access.hosts and _parse_host_name(headers.get("host", "")) not in access.hosts:
-            return _error_response(
+            return _build_error_response(
                 400, "this server does not accept the request's host name; see `fedsim serve --host`"
             )
         if len(scope.get("query_string", b"")) > access.limits.query_bytes:
-            return _error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
+            return _build_error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
         if scope["path"] not in OPEN_PATHS and sender is None:
             if "text/html" in headers.get("accept", "") and scope["method"] == "GET":
-                return HTMLResponse(_LOGIN.format(note=""), 401, {"www-authenticate": "Bearer"})
-            refusal = _error_response(401, "a token is needed; send the header Authorization: Bearer TOKEN")
+                return HTMLResponse(_LOGIN_PAGE.format(note=""), 401, {"www-authenticate": "Bearer"})
+            refusal = _build_error_response(401, "a token is needed; send the header Authorization: Bearer TOKEN")
             refusal.headers["www-authenticate"] = "Bearer"
             return refusal
         length = headers.get("content-length", "0")
         if not length.isascii() or not length.isdigit():
-            return _error_response(400, "content-length is not a number")
+            return _build_error_response(400, "content-length is not a number")
         return _build_too_large_response(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
 
     async def _login(self, receive: Receive) -> Response:
@@ -202,12 +210,14 @@ class AccessMiddleware:
                 return _build_too_large_response(self._access.limits.login_bytes)
             if not message.get("more_body"):
                 break
-        given = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
-        if not self._access.is_valid_token(given):
-            return HTMLResponse(_LOGIN.format(note="<p role=alert>The token is not valid.</p>"), 401)
-        answer = RedirectResponse("/", 303)
-        answer.set_cookie(COOKIE, build_session_cookie(given), httponly=True, samesite="strict", max_age=30 * 24 * 3600)
-        return answer
+        token = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
+        if not self._access.is_valid_token(token):
+            return HTMLResponse(_LOGIN_PAGE.format(note="<p role=alert>The token is not valid.</p>"), 401)
+        response = RedirectResponse("/", 303)
+        response.set_cookie(
+            COOKIE, build_session_cookie(token), httponly=True, samesite="strict", max_age=30 * 24 * 3600
+        )
+        return response
 
 
 def is_loopback_host(host: str) -> bool:
@@ -233,31 +243,31 @@ def _parse_host_name(host: str) -> str:
     return host.partition(":")[0].lower()
 
 
-def _error_response(status: int, text: str) -> Response:
+def _build_error_response(status: int, text: str) -> Response:
     return JSONResponse({"detail": text}, status)
 
 
-def _check_body_piece(tally: JsonTokenCounter, piece: bytes) -> Response | None:
+def _check_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | None:
     """Count the JSON tokens in the next chunk of a request body. Return an error response if a check fails."""
     try:
-        tally.count_piece(piece)
+        counter.count_piece(chunk)
     except TooManyError as error:
-        return _error_response(413, str(error))
+        return _build_error_response(413, str(error))
     except ValueError as error:
-        return _error_response(400, str(error))
+        return _build_error_response(400, str(error))
     return None
 
 
 def _build_too_large_response(limit: int) -> Response:
-    return _error_response(413, f"the body is larger than {limit} bytes; send fewer events at once")
+    return _build_error_response(413, f"the body is larger than {limit} bytes; send fewer events at once")
 
 
-_LOGIN = """<!doctype html>
+_LOGIN_PAGE = """<!doctype html>
 <html lang="en">
 <head>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
-<title>fedsim: token</title>
+<title>Sign in · fedsim</title>
 <link rel="icon" href="data:,">
 <link rel="stylesheet" href="/static/style.css">
 </head>
@@ -269,7 +279,7 @@ _LOGIN = """<!doctype html>
 <form method="post" action="/login">
 <label for="token">Token</label>
 <input id="token" name="token" type="password" autocomplete="current-password" required autofocus>
-<button type="submit">Open</button>
+<button type="submit">Sign in</button>
 </form>
 </main>
 </body>

@@ -1,4 +1,4 @@
-"""Serve the application on a socket with uvicorn, until a signal arrives."""
+"""Serve the dashboard and the REST API with uvicorn, until the process receives a stop signal."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class Server(uvicorn.Server):
         self._app = app
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """End the streams, then shut down."""
-        self._app.state.desk.closing.set()
+        """End the open streams of server-sent events, then shut the server down."""
+        self._app.state.service.closing.set()
         await super().shutdown(sockets)
 
 

@@ -1,4 +1,4 @@
-"""Server-sent events for the dashboard: a snapshot, followed by each new value exactly once."""
+"""Server-sent events that keep the dashboard up to date: first a snapshot, then each new value exactly once."""
 
 from __future__ import annotations
 
@@ -38,21 +38,12 @@ FAMILIES = (
 )
 MAX_TAGGED = 200
 PHASES = (
-    "choose_s",
-    "send_s",
-    "train_s",
-    "ship_s",
-    "reduce_s",
-    "step_s",
-    "record_s",
-    "evaluate_s",
-    "save_s",
-    "probe_s",
-)
+    "choose_s", "send_s", "train_s", "ship_s", "reduce_s", "step_s", "record_s", "evaluate_s", "save_s", "probe_s",
+)  # fmt: skip
 
 
 def select_page_metrics(store: Store, run: str) -> list[str]:
-    """Return the metrics of a run that its page shows."""
+    """Return the names of the metrics that the dashboard shows on a run's page."""
     reported = queries.list_metric_names(store, run)
     tagged = [name for name in reported if name.split(".")[0] in FAMILIES and "." in name]
     task_metrics = [name for name in reported if name.startswith(OF_TASKS) and name not in SHOWN]
@@ -60,18 +51,21 @@ def select_page_metrics(store: Store, run: str) -> list[str]:
 
 
 def build_snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
-    """Return a run's downsampled series and mean phase times, and the last round of each series."""
-    parts = queries.read_series(store, {(run, name): -1 for name in select_page_metrics(store, run)})
-    lasts = {name: int(rounds[-1]) for (_, name), (rounds, _) in parts.items()}
+    """Return the initial data for a run's dashboard page (curves and phase times), and the last round of each curve."""
+    curves = queries.read_series(store, {(run, name): -1 for name in select_page_metrics(store, run)})
+    last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
     phases = queries.read_averages(store, run, PHASES)
-    return {"series": {name: downsample(found, points) for (_, name), found in parts.items()}, "phases": phases}, lasts
+    return {
+        "series": {name: downsample(series, points) for (_, name), series in curves.items()},
+        "phases": phases,
+    }, last_rounds
 
 
-def downsample(found: queries.Series, points: int) -> dict[str, Any]:
-    """Downsample a series to at most `points` points, including the last one."""
-    rounds, measured = found
-    places = select_point_indices(measured, points)
-    return {"round": rounds[places].tolist(), "value": to_json_list(measured[places])}
+def downsample(series: queries.Series, points: int) -> dict[str, Any]:
+    """Reduce a metric's curve to at most `points` points for JSON, keeping the extremes and the last point."""
+    rounds, values = series
+    indices = select_point_indices(values, points)
+    return {"round": rounds[indices].tolist(), "value": to_json_list(values[indices])}
 
 
 async def run_changes(
@@ -81,7 +75,7 @@ async def run_changes(
 
     A rollback triggers a new snapshot. If the store is unavailable, the query is retried.
     """
-    lasts: dict[str, int] = {}
+    last_rounds: dict[str, int] = {}
     before: tuple[str, int, float] | None = None
     while not closing():
         try:
@@ -90,11 +84,11 @@ async def run_changes(
             if now is None:
                 return
             if before is None or now[1] < before[1]:
-                content, lasts = await run_sync(build_snapshot, store, run, points)
+                content, last_rounds = await run_sync(build_snapshot, store, run, points)
                 yield _build_event("snapshot", {**_describe_progress(now), **content})
             elif now != before:
-                content, fresh = await run_sync(_new_values, store, run, lasts)
-                lasts = lasts | fresh
+                content, new_last_rounds = await run_sync(_read_new_values, store, run, last_rounds)
+                last_rounds = last_rounds | new_last_rounds
                 yield _build_event("rounds", {**_describe_progress(now), **content})
             elif now[0] != "running":
                 yield _build_event("end", _describe_progress(now))
@@ -120,13 +114,14 @@ async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool])
         await anyio.sleep(poll_s)
 
 
-def _new_values(store: Store, run: str, lasts: dict[str, int]) -> tuple[dict[str, Any], dict[str, int]]:
-    wanted = {(run, name): lasts.get(name, -1) for name in select_page_metrics(store, run)}
-    parts = queries.read_series(store, wanted)
-    news = {
-        name: {"round": rounds.tolist(), "value": to_json_list(values)} for (_, name), (rounds, values) in parts.items()
+def _read_new_values(store: Store, run: str, last_rounds: dict[str, int]) -> tuple[dict[str, Any], dict[str, int]]:
+    wanted = {(run, name): last_rounds.get(name, -1) for name in select_page_metrics(store, run)}
+    curves = queries.read_series(store, wanted)
+    new_points = {
+        name: {"round": rounds.tolist(), "value": to_json_list(values)}
+        for (_, name), (rounds, values) in curves.items()
     }
-    return {"series": news}, {name: int(rounds[-1]) for (_, name), (rounds, _) in parts.items()}
+    return {"series": new_points}, {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
 
 
 def _describe_progress(now: tuple[str, int, float]) -> dict[str, Any]:
@@ -137,10 +132,10 @@ def _build_event(name: str, content: dict[str, Any]) -> ServerSentEvent:
     return ServerSentEvent(event=name, raw_data=json.dumps(content, allow_nan=False, separators=(",", ":")))
 
 
-async def limited(source: AsyncIterator[ServerSentEvent], free: Callable[[], None]) -> AsyncIterator[ServerSentEvent]:
-    """Yield the events of `source`, and call `free` when the stream ends for any reason."""
+async def limited(source: AsyncIterator[ServerSentEvent], on_end: Callable[[], None]) -> AsyncIterator[ServerSentEvent]:
+    """Yield the events of `source`, and call `on_end` when the stream ends for any reason."""
     try:
         async for event in source:
             yield event
     finally:
-        free()
+        on_end()

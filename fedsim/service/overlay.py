@@ -1,4 +1,4 @@
-"""Data for the dashboard's comparison page: downsampled curves, bands over seeds, and paired differences."""
+"""Data for the dashboard's comparison page: downsampled curves, confidence bands over seeds, and paired differences."""
 
 from __future__ import annotations
 
@@ -37,119 +37,121 @@ def build_overlay(store: Store, runs: Sequence[RunDescription], metric: str, axi
     round. The table compares each group's final values with those of the first group, paired by seed. Unsuccessful runs
     are excluded from the bands and the table, and are counted in `not_counted`.
     """
-    asked = [metric, *AXES[axis]]
-    parts = read_series(store, {(about.run, name): -1 for about in runs for name in asked})
+    names = [metric, *AXES[axis]]
+    series = read_series(store, {(description.run, name): -1 for description in runs for name in names})
     grouped = group_by_scenario(runs)
     curves = [
-        _build_curve(about, group, parts, metric, axis, points)
+        _build_curve(description, group, series, metric, axis, points)
         for group in grouped
-        for about in group.runs
-        if (about.run, metric) in parts
+        for description in group.runs
+        if (description.run, metric) in series
     ]
-    bands = [_build_group_band(group, parts, metric, axis, points) for group in grouped]
+    bands = [_build_group_band(group, series, metric, axis, points) for group in grouped]
     return {
         "metric": metric,
         "x": axis,
         "level": LEVEL,
         "runs": curves,
         "groups": bands,
-        "table": _build_table(grouped, parts, metric),
+        "table": _build_table(grouped, series, metric),
     }
 
 
 def _build_curve(
-    about: RunDescription, group: RunGroup, parts: Mapping[Pair, Series], metric: str, axis: Axis, points: int
+    description: RunDescription, group: RunGroup, series: Mapping[Pair, Series], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
-    rounds, measured = parts[about.run, metric]
-    places = select_point_indices(measured, points)
-    x = _compute_x_values(parts, about.run, axis, rounds[places])
-    curve = {"round": rounds[places].tolist(), "x": to_json_list(x), "y": to_json_list(measured[places])}
-    return {"id": about.run, "name": about.name, "seed": about.seed, "group": group.label, **curve}
+    rounds, values = series[description.run, metric]
+    indices = select_point_indices(values, points)
+    x = _compute_x_values(series, description.run, axis, rounds[indices])
+    curve = {"round": rounds[indices].tolist(), "x": to_json_list(x), "y": to_json_list(values[indices])}
+    return {"id": description.run, "name": description.name, "seed": description.seed, "group": group.label, **curve}
 
 
 def _build_group_band(
-    group: RunGroup, parts: Mapping[Pair, Series], metric: str, axis: Axis, points: int
+    group: RunGroup, series: Mapping[Pair, Series], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
-    there = [run for run in group.by_seed.values() if (run, metric) in parts]
-    found: ConfidenceBand = compute_band(
-        [parts[run, metric] for run in there], ended=bool(group.results)
-    ).clip_to_range(*get_metric_bounds(metric))
-    places = select_point_indices(found.mean, points)
-    rounds = found.rounds[places].astype(np.int64)
-    everyone = [(parts[run, metric][0], _compute_x_values(parts, run, axis, parts[run, metric][0])) for run in there]
-    x = _mean_x(everyone, rounds) if axis != "round" else rounds.astype(np.float64)
+    runs = [run for run in group.by_seed.values() if (run, metric) in series]
+    band: ConfidenceBand = compute_band([series[run, metric] for run in runs], ended=bool(group.results)).clip_to_range(
+        *get_metric_bounds(metric)
+    )
+    indices = select_point_indices(band.mean, points)
+    rounds = band.rounds[indices].astype(np.int64)
+    x_by_seed = [(series[run, metric][0], _compute_x_values(series, run, axis, series[run, metric][0])) for run in runs]
+    x = _compute_mean_x(x_by_seed, rounds) if axis != "round" else rounds.astype(np.float64)
     return {
         "label": group.label,
         "seeds": sorted(group.by_seed),
         "not_counted": group.not_counted,
-        "runs": [about.run for about in group.runs],
+        "runs": [description.run for description in group.runs],
         "round": rounds.tolist(),
         "x": to_json_list(x),
-        "mean": to_json_list(found.mean[places]),
-        "low": to_json_list(found.low[places]),
-        "high": to_json_list(found.high[places]),
-        "count": found.count[places].tolist(),
+        "mean": to_json_list(band.mean[indices]),
+        "low": to_json_list(band.low[indices]),
+        "high": to_json_list(band.high[indices]),
+        "count": band.count[indices].tolist(),
     }
 
 
-def _mean_x(everyone: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: npt.NDArray[np.int64]) -> Vector:
-    every, x = align_series(everyone)
-    at = x[:, np.searchsorted(every, rounds)]
-    there = np.isfinite(at)
-    mean: Vector = np.where(there, at, 0.0).sum(axis=0) / np.maximum(there.sum(axis=0), 1)
+def _compute_mean_x(x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: npt.NDArray[np.int64]) -> Vector:
+    all_rounds, x = align_series(x_by_seed)
+    at = x[:, np.searchsorted(all_rounds, rounds)]
+    is_finite = np.isfinite(at)
+    mean: Vector = np.where(is_finite, at, 0.0).sum(axis=0) / np.maximum(is_finite.sum(axis=0), 1)
     return mean
 
 
-def _compute_x_values(parts: Mapping[Pair, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]) -> Vector:
+def _compute_x_values(series: Mapping[Pair, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]) -> Vector:
     """Return the x value of each of a run's `rounds` on `axis`, or NaN if the run lacks the metrics for that axis."""
     if axis == "round":
         return rounds.astype(np.float64)
-    found = [parts[run, name] for name in AXES[axis] if (run, name) in parts]
-    if not found:
+    measurements = [series[run, name] for name in AXES[axis] if (run, name) in series]
+    if not measurements:
         return np.full(len(rounds), np.nan)
-    every, values = align_series(found if axis == "virtual" else [(at, np.nancumsum(spent)) for at, spent in found])
+    all_rounds, values = align_series(
+        measurements if axis == "virtual" else [(at, np.nancumsum(spent)) for at, spent in measurements]
+    )
     # Prepend 0 for the rounds before the first measurement.
     so_far = np.concatenate([[0.0], np.nansum(values, axis=0)])
-    at: Vector = so_far[np.searchsorted(every, rounds, side="right")]
+    at: Vector = so_far[np.searchsorted(all_rounds, rounds, side="right")]
     return at
 
 
-def _build_table(grouped: Sequence[RunGroup], parts: Mapping[Pair, Series], metric: str) -> list[dict[str, Any]]:
+def _build_table(grouped: Sequence[RunGroup], series: Mapping[Pair, Series], metric: str) -> list[dict[str, Any]]:
     """Return a row for each group: its last values over seeds, and the paired difference to the first group."""
-    lasts = [
-        {seed: _get_last_value(parts[run, metric]) for seed, run in group.results.items() if (run, metric) in parts}
+    final_values = [
+        {seed: _get_last_value(series[run, metric]) for seed, run in group.results.items() if (run, metric) in series}
         for group in grouped
     ]
     differences = []
-    for values in lasts[1:]:
-        seeds = sorted(values.keys() & lasts[0].keys())
-        differences.append(paired_difference([values[s] for s in seeds], [lasts[0][s] for s in seeds]))
-    adjusted = adjust_by_holm([found.p_value for found in differences])
+    for values in final_values[1:]:
+        seeds = sorted(values.keys() & final_values[0].keys())
+        differences.append(paired_difference([values[s] for s in seeds], [final_values[0][s] for s in seeds]))
+    adjusted = adjust_by_holm([difference.p_value for difference in differences])
     rows: list[dict[str, Any]] = []
-    for place, (group, values) in enumerate(zip(grouped, lasts, strict=True)):
+    for index, (group, values) in enumerate(zip(grouped, final_values, strict=True)):
         row: dict[str, Any] = {"label": group.label, "value": _serialize_interval(t_interval(list(values.values())))}
-        if place:
-            found = differences[place - 1]
+        if index:
+            difference = differences[index - 1]
             row["difference"] = {
-                **_serialize_interval(found),
-                "p_value": finite_or_none(found.p_value),
-                "p_holm": finite_or_none(adjusted[place - 1]),
-                "verdict": found.verdict,
+                **_serialize_interval(difference),
+                "p_value": finite_or_none(difference.p_value),
+                "p_holm": finite_or_none(adjusted[index - 1]),
+                "verdict": difference.verdict,
             }
         rows.append(row)
     return rows
 
 
-def _get_last_value(found: Series) -> float:
-    return float(found[1][-1])
+def _get_last_value(series: Series) -> float:
+    return float(series[1][-1])
 
 
-def _serialize_interval(found: ConfidenceInterval) -> dict[str, Any]:
+def _serialize_interval(interval: ConfidenceInterval) -> dict[str, Any]:
     return {
-        "mean": finite_or_none(found.mean),
-        "low": finite_or_none(found.low),
-        "high": finite_or_none(found.high),
-        "count": found.count,
+        "mean": finite_or_none(interval.mean),
+        "low": finite_or_none(interval.low),
+        "high": finite_or_none(interval.high),
+        "count": interval.count,
     }
 
 

@@ -32,8 +32,8 @@ WINDOW = 20
 
 
 def format_prometheus_text(store: Store) -> bytes:
-    """Return the metrics in the Prometheus text format."""
-    registry = CollectorRegistry(auto_describe=False)
+    """Return the run counts and the latest metrics of recent runs in the Prometheus text format."""
+    registry = CollectorRegistry(auto_describe=False)  # Otherwise registering the collector would query the store.
     registry.register(_RunCollector(store))
     return generate_latest(registry)
 
@@ -42,10 +42,6 @@ class _RunCollector(Collector):
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    def describe(self) -> list[Metric]:
-        """Return no descriptions, so that registering the collector does not query the store."""
-        return []
-
     def collect(self) -> Iterator[Metric]:
         """Query the store and yield the current Prometheus metrics."""
         store = self._store
@@ -53,41 +49,45 @@ class _RunCollector(Collector):
             states = connection.execute(select(RUNS.status, func.count()).group_by(RUNS.status)).all()
             columns = (RUNS.run, RUNS.name, RUNS.strategy, RUNS.seed, RUNS.round, RUNS.updated)
             runs = connection.execute(select(*columns).order_by(RUNS.updated.desc(), RUNS.run).limit(MOST_RUNS)).all()
-        counts = GaugeMetricFamily("fedsim_runs", "Runs in the store, by state", labels=["status"])
+        counts = GaugeMetricFamily("fedsim_runs", "Number of runs in the database, by status", labels=["status"])
         for status, count in states:
             counts.add_metric([status], count)
         yield counts
-        named = {row.run: [row.run, row.name[:NAMED], row.strategy[:NAMED], row.seed] for row in runs}
+        labels_by_run = {row.run: [row.run, row.name[:NAMED], row.strategy[:NAMED], row.seed] for row in runs}
         round = GaugeMetricFamily("fedsim_round", "Last completed round", labels=LABELS)
         age = GaugeMetricFamily("fedsim_seconds_since_update", "Seconds since the run's last event", labels=LABELS)
         for row in runs:
-            round.add_metric(named[row.run], row.round)
-            age.add_metric(named[row.run], max(0.0, time.time() - row.updated))  # clocks of two machines may differ
+            round.add_metric(labels_by_run[row.run], row.round)
+            age.add_metric(
+                labels_by_run[row.run], max(0.0, time.time() - row.updated)
+            )  # clocks of two machines may differ
         yield from (round, age)
-        values = read_latest_values(store, [(run, name) for run in named for name in GAUGES])
+        values = read_latest_values(store, [(run, name) for run in labels_by_run for name in GAUGES])
         for name in GAUGES:
             gauge = GaugeMetricFamily(f"fedsim_{name}", _format_help_text(name), labels=LABELS)
-            for run, labels in named.items():
+            for run, labels in labels_by_run.items():
                 if (run, name) in values:
                     gauge.add_metric(labels, values[run, name])
             yield gauge
-        yield from self._collect_totals(named, {row.run: row.round for row in runs})
+        yield from self._collect_totals(labels_by_run, {row.run: row.round for row in runs})
 
-    def _collect_totals(self, named: dict[str, list[Any]], reached: dict[str, int]) -> Iterator[Metric]:
-        about = schema.metrics.c
-        query = select(about.run, about.metric, func.sum(about.value))
-        query = query.where(about.run.in_(list(named)), about.metric.in_(TRAFFIC)).group_by(about.run, about.metric)
+    def _collect_totals(self, labels_by_run: dict[str, list[Any]], reached: dict[str, int]) -> Iterator[Metric]:
+        table = schema.metrics.c
+        query = select(table.run, table.metric, func.sum(table.value))
+        query = query.where(table.run.in_(list(labels_by_run)), table.metric.in_(TRAFFIC)).group_by(
+            table.run, table.metric
+        )
         traffic = CounterMetricFamily("fedsim_bytes", "Bytes sent so far, by direction", labels=[*LABELS, "direction"])
         with self._store.reading() as connection:
             for run, metric, total in connection.execute(query):
                 if total is not None:
-                    traffic.add_metric([*named[run], metric.removeprefix("bytes_")], total)
+                    traffic.add_metric([*labels_by_run[run], metric.removeprefix("bytes_")], total)
         yield traffic
-        speed = GaugeMetricFamily("fedsim_rounds_per_second", f"Over the last {WINDOW} rounds", labels=LABELS)
-        recent = read_series(self._store, {(run, "round_s"): reached[run] - WINDOW for run in named})
+        speed = GaugeMetricFamily("fedsim_rounds_per_second", f"Speed over the last {WINDOW} rounds", labels=LABELS)
+        recent = read_series(self._store, {(run, "round_s"): reached[run] - WINDOW for run in labels_by_run})
         for (run, _), (_, seconds) in recent.items():
             if seconds.sum() > 0:
-                speed.add_metric(named[run], len(seconds) / float(seconds.sum()))
+                speed.add_metric(labels_by_run[run], len(seconds) / float(seconds.sum()))
         yield speed
 
 

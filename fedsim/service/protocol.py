@@ -16,7 +16,7 @@ HEADER_BYTES = 32_768
 
 
 def connection_limit() -> int:
-    """Return the connection limit. Half of the process's file descriptors are reserved for the store."""
+    """Return the maximum number of HTTP connections. Half of the file descriptors are reserved for the database."""
     return max(8, min(1_000, get_open_file_limit(2_000) // 2))
 
 
@@ -35,16 +35,18 @@ class TimeoutProtocol(H11Protocol):
         """Start the timeout for the first request, and close a waiting connection if a limit is exceeded."""
         super().connection_made(transport)
         self._await_request()
-        every = [one for one in self.connections if isinstance(one, TimeoutProtocol)]
-        peer = [one for one in every if one._peer == self._peer]
+        connections = [connection for connection in self.connections if isinstance(connection, TimeoutProtocol)]
+        same_peer = [connection for connection in connections if connection._peer == self._peer]
         # Never empty, because the new connection is waiting.
-        waiting = sorted((one for one in every if one._is_waiting), key=TimeoutProtocol._get_waiting_start)
-        most = connection_limit()
-        if len(waiting) > most // 2:
+        waiting = sorted(
+            (connection for connection in connections if connection._is_waiting), key=TimeoutProtocol._get_waiting_start
+        )
+        limit = connection_limit()
+        if len(waiting) > limit // 2:
             waiting[0]._close_connection()
-        elif len(peer) > most * 3 // 4:
-            next(one for one in waiting if one._peer == self._peer)._close_connection()
-        elif len(every) > most:
+        elif len(same_peer) > limit * 3 // 4:
+            next(connection for connection in waiting if connection._peer == self._peer)._close_connection()
+        elif len(connections) > limit:
             waiting[0]._close_connection()
 
     def connection_lost(self, exc: Exception | None) -> None:

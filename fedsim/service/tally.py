@@ -16,16 +16,16 @@ _INSIDE = re.compile(rb'(?:[^"\\]++|\\.)*+', re.DOTALL)
 
 
 class TooManyError(Exception):
-    """The body exceeds a limit of the service. The message says which."""
+    """The body of a request has more events or JSON values than the service accepts."""
 
 
 class JsonTokenCounter:
-    """Counts the tokens of a JSON text that arrives in pieces. A string of any length is one token.
+    """Counts the tokens of a JSON text that arrives in chunks. A string of any length is one token.
 
-    >>> tally = JsonTokenCounter()
-    >>> tally.count_piece(b'[{"a": "x,[')
-    >>> tally.count_piece(b'y"}, {}]')
-    >>> tally.events
+    >>> counter = JsonTokenCounter()
+    >>> counter.count_piece(b'[{"a": "x,[')
+    >>> counter.count_piece(b'y"}, {}]')
+    >>> counter.events
     2
     """
 
@@ -37,35 +37,35 @@ class JsonTokenCounter:
         self._in_string = False
         self._escaped = False
 
-    def count_piece(self, piece: bytes) -> None:
+    def count_piece(self, chunk: bytes) -> None:
         """Count the tokens in the next chunk of the JSON text.
 
         Raises TooManyError if there are too many events or tokens, and ValueError for a NUL byte or too deep nesting.
         """
-        if b"\0" in piece:
+        if b"\0" in chunk:
             raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")
-        at = 0
-        if self._escaped and piece:  # The first byte is escaped, so it cannot end the string.
-            piece = b"_" + piece[1:]
-        if self._in_string and piece:
-            at = self._find_string_end(piece, 0)
-        while found := _TOKEN.search(piece, at):
-            at = found.end()
-            self._count_token(found[0])
-            if found[0] == b'"':
-                at = self._find_string_end(piece, at)
+        position = 0
+        if self._escaped and chunk:  # The first byte is escaped, so it cannot end the string.
+            chunk = b"_" + chunk[1:]
+        if self._in_string and chunk:
+            position = self._find_string_end(chunk, 0)
+        while match := _TOKEN.search(chunk, position):
+            position = match.end()
+            self._count_token(match[0])
+            if match[0] == b'"':
+                position = self._find_string_end(chunk, position)
 
-    def _find_string_end(self, piece: bytes, at: int) -> int:
-        """Return the index after the end of the JSON string that continues at index `at`.
+    def _find_string_end(self, chunk: bytes, position: int) -> int:
+        """Return the index after the end of the JSON string that continues at `position`.
 
-        If the string continues in the next chunk, possibly in the middle of an escape sequence, return `len(piece)`.
+        If the string continues in the next chunk, possibly in the middle of an escape sequence, return `len(chunk)`.
         """
-        found = _INSIDE.match(piece, at)
-        assert found is not None, "the pattern also matches an empty string"
-        end = found.end()
-        self._in_string = not piece.startswith(b'"', end)
-        self._escaped = self._in_string and end < len(piece)
-        return len(piece) if self._in_string else end + 1
+        match = _INSIDE.match(chunk, position)
+        assert match is not None, "the pattern also matches an empty string"
+        end = match.end()
+        self._in_string = not chunk.startswith(b'"', end)
+        self._escaped = self._in_string and end < len(chunk)
+        return len(chunk) if self._in_string else end + 1
 
     def _count_token(self, token: bytes) -> None:
         if token in b"[{":

@@ -9,7 +9,9 @@ Indices = npt.NDArray[np.int64]
 
 
 def select_point_indices(values: npt.NDArray[np.float64], points: int) -> Indices:
-    """Return the indices of at most `points` values (at least 4): the first, the last, and extremes in between.
+    """Downsample a curve: return the indices of its first and last values and of the extremes in between.
+
+    At most `points` indices are returned, or 4 if `points` is smaller.
 
     The interior is split into equal bins, and each bin keeps its minimum and maximum, so that no spike is lost. A bin
     without a finite value keeps its first point.
@@ -20,14 +22,16 @@ def select_point_indices(values: npt.NDArray[np.float64], points: int) -> Indice
     count = len(values)
     if count <= max(points, 4):
         return np.arange(count)
-    stretches = max(1, (points - 2) // 2)
-    edges = np.linspace(1, count - 1, stretches + 1).astype(np.int64)
+    bins = max(1, (points - 2) // 2)
+    edges = np.linspace(1, count - 1, bins + 1).astype(np.int64)
     width = int(np.diff(edges).max())
-    places = np.minimum(edges[:-1, None] + np.arange(width), edges[1:, None] - 1)  # Short bins repeat their last index.
-    rows = values[places]
-    lost = ~np.isfinite(rows)
-    low = np.where(lost, np.inf, rows).argmin(axis=1)
-    high = np.where(lost, -np.inf, rows).argmax(axis=1)
-    row = np.arange(stretches)
-    chosen = np.concatenate([[0, count - 1], places[row, low], places[row, high]])
+    indices = np.minimum(
+        edges[:-1, None] + np.arange(width), edges[1:, None] - 1
+    )  # Short bins repeat their last index.
+    rows = values[indices]
+    non_finite = ~np.isfinite(rows)
+    low = np.where(non_finite, np.inf, rows).argmin(axis=1)
+    high = np.where(non_finite, -np.inf, rows).argmax(axis=1)
+    row = np.arange(bins)
+    chosen = np.concatenate([[0, count - 1], indices[row, low], indices[row, high]])
     return np.unique(chosen)

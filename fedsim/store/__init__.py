@@ -1,1 +1,1 @@
-"""The store: a database of runs and their metrics, in SQLite or PostgreSQL."""
+"""The results database, called the store. It holds runs and their metrics in SQLite or PostgreSQL."""

@@ -1,7 +1,8 @@
-"""Find the rounds in rounds.csv that are missing from the store, so that they can be written again.
+"""Find the rounds in rounds.csv that are missing from the results database, so that they can be written again.
 
-The store's file or its write-ahead log may be removed, damaged or replaced during a run or before a resume. rounds.csv
-can restore the metrics of every round. The initial evaluation and the per-client vectors exist only in the store.
+The database's file or its write-ahead log may be removed, damaged or replaced during a run or before a resume.
+rounds.csv can restore the metrics of every round. The initial evaluation and the per-client vectors exist only in the
+database.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from fedsim.store.schema import StoreError
 
 
 def read_round_events(run: str, path: Path) -> list[RoundDone]:
-    """Return the rows of a rounds.csv file as events."""
+    """Read a rounds.csv file, and return one `RoundDone` event per row."""
     rows = read_rows(path)
     names = [name for name in (rows[0] if rows else ()) if name != "round" and get_metric_definition(name)]
     return [
@@ -34,16 +35,16 @@ def read_round_events(run: str, path: Path) -> list[RoundDone]:
 
 
 def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
-    """Return the `rounds` for which the store lacks a metric, or None if the store is locked or unreachable.
+    """Return those of a run's `rounds` for which the database lacks a metric, or None if it is locked or unreachable.
 
     If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
     try:
         with _get_cached_store(address, get_ident()).open() as store:
             known = bool(store.runs([run]))
-            wanted = Counter(name for event in rounds for name in event.values)
+            expected = Counter(name for event in rounds for name in event.values)
             # The store holds only values that the run reported, so equal counts mean that nothing is missing.
-            if known and wanted.items() <= store.counts(run, len(rounds)).items():
+            if known and expected.items() <= store.counts(run, len(rounds)).items():
                 return []
             stored = {(metric, round) for _, round, metric, _ in store.values([run])}
     except OperationalError:  # locked or unreachable: the unwritten events are in the spool

@@ -31,7 +31,10 @@ BUSY_S = 1.0
 
 @dataclass(frozen=True)
 class RunRow:
-    """One row of the table of runs. `round` is the last completed round; times are Unix seconds."""
+    """A run's settings, status and summary from the database.
+
+    `round` is the last completed round; times are Unix time.
+    """
 
     run: str
     name: str
@@ -56,7 +59,7 @@ class Store:
     """A connection to the store, the database of runs and their metrics. Use as a context manager, or call `close`."""
 
     def __init__(self, address: str | Path | URL, *, create: bool = True, busy_s: float = BUSY_S) -> None:
-        """Open a store.
+        """Open a results database.
 
         Parameters
         ----------
@@ -93,7 +96,7 @@ class Store:
                 with self.writing() as connection:
                     schema.prepare(connection)
             else:
-                self._check()
+                self._check_tables()
         except BaseException:
             self.close()
             raise
@@ -106,16 +109,16 @@ class Store:
         self.close()
 
     def close(self) -> None:
-        """Close all connections."""
+        """Close all connections to the database."""
         self._engine.dispose()
 
     def __str__(self) -> str:
         return hide_password(self.url)
 
     def write(self, events: Sequence[Event], sender: str | None = None) -> None:
-        """Write events in order, in one transaction.
+        """Write the events of one or more runs to the database, in order and in one transaction.
 
-        `sender` identifies who sent the events to `fedsim serve` (see `senders.hash_token`). None means a local
+        `sender` identifies who sent the events to `fedsim serve` (a hash of their token). None means a local
         process, which may write any run. Raises RunOwnershipError if a run belongs to another sender.
         """
         with self.writing() as connection:
@@ -124,7 +127,7 @@ class Store:
             apply(connection, events)
 
     def runs(self, among: Sequence[str] | None = None) -> list[RunRow]:
-        """Return all runs, or those whose ids are in `among`, newest first."""
+        """Return all runs in the database, or those whose ids are in `among`, newest first."""
         table = schema.runs
         query = select(table) if among is None else select(table).where(table.c.run.in_(among))
         with self._engine.connect() as connection:
@@ -198,8 +201,10 @@ class Store:
         with self._writer.begin() as connection:
             yield connection
 
-    def _check(self) -> None:
+    def _check_tables(self) -> None:
         with self._engine.connect() as connection:
             if not connection.dialect.has_table(connection, schema.version.name):
-                raise schema.StoreError(f"{self}: this database is not a fedsim store")
+                raise schema.StoreError(
+                    f"{self}: this database is not a fedsim store, because it lacks fedsim's tables"
+                )
             schema.check(connection)

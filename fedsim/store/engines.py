@@ -1,4 +1,4 @@
-"""Create the SQLAlchemy engine of a store, with settings that suit its file system or database server."""
+"""Create the SQLAlchemy engine of the results database, with settings that suit its file system or server."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ JournalMode = Literal["wal", "delete"]
 
 
 def check_setup(url: URL) -> None:
-    """Raise ScenarioError for problems that a retry cannot fix: a missing driver or an invalid journal mode."""
+    """Raise ScenarioError if the database driver is missing or the SQLite journal mode is invalid."""
     if get_sqlite_file(url) is not None:
-        _requested_journal_mode()
+        _read_requested_journal_mode()
     elif find_spec("psycopg") is None:
         raise ScenarioError("metrics.store: PostgreSQL needs the package psycopg: pip install 'psycopg[binary]'")
 
 
 def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
-    """Create the SQLAlchemy engine for a store's URL. `busy_s` and `writes` apply to SQLite only."""
+    """Create the SQLAlchemy engine for a database URL. The lock timeout `busy_s` and `writes` apply only to SQLite."""
     check_setup(url)
-    return _postgres_engine(url) if get_sqlite_file(url) is None else _sqlite_engine(url, busy_s, writes)
+    return _create_postgres_engine(url) if get_sqlite_file(url) is None else _create_sqlite_engine(url, busy_s, writes)
 
 
-def _requested_journal_mode() -> JournalMode | None:
+def _read_requested_journal_mode() -> JournalMode | None:
     value = os.environ.get(JOURNAL_VARIABLE, "")
     modes: dict[str, JournalMode | None] = {"": None, "wal": "wal", "delete": "delete"}
     if value.lower() not in modes:
@@ -51,12 +51,12 @@ def _requested_journal_mode() -> JournalMode | None:
     return modes[value.lower()]
 
 
-def _sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
+def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     file = Path(str(url.database))
     folder = Path(os.path.realpath(file)).parent
     mount, lockable = find_mount(folder), has_shared_locks(folder)
     # WAL keeps its index in shared memory, so all of its users must be on one machine.
-    mode = (_requested_journal_mode() or ("delete" if mount.is_network else None)) if lockable else "delete"
+    mode = (_read_requested_journal_mode() or ("delete" if mount.is_network else None)) if lockable else "delete"
     read_only_folder = not writes and not os.access(folder, os.W_OK)
 
     parameters = {}
@@ -116,7 +116,7 @@ def _leave_wal_without_shared_memory(connection: Any) -> None:
 
 
 def _is_wal(file: Path) -> bool:
-    """Return whether the header of an SQLite file selects WAL."""
+    """Return whether an SQLite file uses a write-ahead log (WAL), according to its header."""
     try:
         with file.open("rb") as stream:
             return stream.read(19)[18:] == b"\2"
@@ -135,7 +135,7 @@ def _warn_about_stale_caches(file: Path, file_system: str) -> None:
     )
 
 
-def _postgres_engine(url: URL) -> Engine:
+def _create_postgres_engine(url: URL) -> Engine:
     """Return an engine that keeps no state in the server's session, so that it works through PgBouncer."""
     arguments: dict[str, Any] = {"prepare_threshold": None}  # prepared statements belong to a session
     if "connect_timeout" not in url.query and "PGCONNECT_TIMEOUT" not in os.environ:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -31,20 +32,20 @@ Series = tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]
 
 def list_runs(store: Store, which: RunFilter, limit: int, offset: int) -> tuple[list[dict[str, Any]], int]:
     """Return one page of runs, newest first, and the total number of matching runs."""
-    every = find_runs(store, which)
-    page = every[offset : offset + limit]
-    query = select(*SHORT, *TIMES, RUNS.summary).where(RUNS.run.in_([one.run for one in page]))
+    matches = find_runs(store, which)
+    page = matches[offset : offset + limit]
+    query = select(*SHORT, *TIMES, RUNS.summary).where(RUNS.run.in_([match.run for match in page]))
     with store.reading() as connection:
         rows = {row.run: _summarize_row(row) for row in connection.execute(query)}
-    shown = [{**rows[one.run], "group": one.group, "tags": one.tags} for one in page if one.run in rows]
-    return shown, len(every)
+    shown = [{**rows[match.run], "group": match.group, "tags": match.tags} for match in page if match.run in rows]
+    return shown, len(matches)
 
 
 def _summarize_row(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
-    found = _replace_non_finite_times(dict(row._mapping))
-    summary = json.loads(found.pop("summary"))
+    fields = _replace_non_finite_times(dict(row._mapping))
+    summary = json.loads(fields.pop("summary"))
     final = summary.get("final") if isinstance(summary, dict) else None
-    return {"id": found.pop("run"), **found, "seed": int(found["seed"]), "final": final or {}}
+    return {"id": fields.pop("run"), **fields, "seed": int(fields["seed"]), "final": final or {}}
 
 
 def _replace_non_finite_times(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -58,9 +59,9 @@ def read_run_details(store: Store, run: str) -> dict[str, Any] | None:
         row = connection.execute(select(schema.runs).where(RUNS.run == run)).one_or_none()
     if row is None:
         return None
-    found = _replace_non_finite_times(dict(row._mapping))
-    parsed = {name: json.loads(found[name]) for name in ("versions", "summary")}
-    return {"id": found.pop("run"), **found, **parsed, "seed": int(found["seed"])}
+    fields = _replace_non_finite_times(dict(row._mapping))
+    parsed = {name: json.loads(fields[name]) for name in ("versions", "summary")}
+    return {"id": fields.pop("run"), **fields, **parsed, "seed": int(fields["seed"])}
 
 
 def read_run_status(store: Store, run: str) -> tuple[str, int, float] | None:
@@ -71,7 +72,7 @@ def read_run_status(store: Store, run: str) -> tuple[str, int, float] | None:
 
 
 def read_change_fingerprint(store: Store) -> tuple[int, float, int]:
-    """Return a fingerprint that changes whenever a run starts, advances or ends."""
+    """Return a few numbers that change whenever any run in the database starts, completes a round or ends."""
     query = select(func.count(), func.coalesce(func.max(RUNS.updated), 0.0), func.coalesce(func.sum(RUNS.round), 0))
     with store.reading() as connection:
         count, updated, rounds = connection.execute(query.select_from(schema.runs)).one()
@@ -106,38 +107,38 @@ def read_series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> 
     Pairs without values are omitted. Rows come from the driver's cursor, because creating Row objects would take longer
     than the query.
     """
-    found = {}
+    series = {}
     with store.reading() as connection:
         for (run, metric), since in wanted.items():
-            place = {"of": run, "name": metric, "since": since, "most": most}
-            rows = connection.execute(_SERIES, place).cursor.fetchall()
+            parameters = {"of": run, "name": metric, "since": since, "most": most}
+            rows = connection.execute(_SERIES, parameters).cursor.fetchall()
             if rows:
                 table = np.array(rows, np.float64)  # None becomes NaN
-                found[run, metric] = (table[:, 0].astype(np.int64), table[:, 1])
-    return found
+                series[run, metric] = (table[:, 0].astype(np.int64), table[:, 1])
+    return series
 
 
 def read_rounds(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
-    """Return up to `limit` rounds after `since`, in order, each with its values by metric name."""
-    parts = read_series(store, {(run, metric): since for metric in list_metric_names(store, run)}, limit)
-    found: dict[int, dict[str, Any]] = {}
-    for (_, metric), (rounds, measured) in parts.items():
-        for round, value in zip(rounds.tolist(), measured.tolist(), strict=True):
-            found.setdefault(round, {"round": round})[metric] = to_json_types(value)
-    return [found[round] for round in sorted(found)[:limit]]
+    """Return the metrics of up to `limit` rounds of a run after round `since`, as one dict per round."""
+    series = read_series(store, {(run, metric): since for metric in list_metric_names(store, run)}, limit)
+    by_round: dict[int, dict[str, Any]] = {}
+    for (_, metric), (rounds, values) in series.items():
+        for round, value in zip(rounds.tolist(), values.tolist(), strict=True):
+            by_round.setdefault(round, {"round": round})[metric] = to_json_types(value)
+    return [by_round[round] for round in sorted(by_round)[:limit]]
 
 
 def read_latest_values(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
-    """Return the last value of each (run, metric). Pairs without values are omitted."""
+    """Return the most recent value of each (run id, metric name) pair. Pairs without values are omitted."""
     query = select(METRICS.value).where(METRICS.run == bindparam("of"), METRICS.metric == bindparam("name"))
     query = query.order_by(METRICS.round.desc()).limit(1)
-    found = {}
+    latest = {}
     with store.reading() as connection:
         for run, metric in pairs:
             row = connection.execute(query, {"of": run, "name": metric}).one_or_none()
             if row is not None:
-                found[run, metric] = float("nan") if row[0] is None else row[0]
-    return found
+                latest[run, metric] = float("nan") if row[0] is None else row[0]
+    return latest
 
 
 def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
@@ -149,13 +150,15 @@ def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, f
 
 
 def find_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
-    """Return each run's main metric: the accuracy of its personal models, or else the first of `HEADLINES`."""
-    asked, names = list(runs), ("personal_accuracy_mean", *HEADLINES)
-    there = [exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names]
+    """Return the metric to show for each run in the run list: its accuracy, or else another main metric."""
+    run_ids, names = list(runs), ("personal_accuracy_mean", *HEADLINES)
+    has_metric = [
+        exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
+    ]
     with store.reading() as connection:
-        rows = connection.execute(select(RUNS.run, *there).where(RUNS.run.in_(asked))).all()
-    found = {row[0]: next((name for name, has in zip(names, row[1:], strict=True) if has), None) for row in rows}
-    return {run: name for run, name in found.items() if name is not None}
+        rows = connection.execute(select(RUNS.run, *has_metric).where(RUNS.run.in_(run_ids))).all()
+    main_metrics = {row[0]: next((name for name, has in zip(names, row[1:], strict=True) if has), None) for row in rows}
+    return {run: name for run, name in main_metrics.items() if name is not None}
 
 
 def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
@@ -164,7 +167,7 @@ def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dic
     The rounds are evenly spaced and include the last round. Each value is the latest one at or before its round, which
     takes one index lookup.
     """
-    found: dict[str, list[float | None]] = {run: [] for run in chosen}
+    curves: dict[str, list[float | None]] = {run: [] for run in chosen}
     place = select(literal(0).label("place")).cte("places", recursive=True)
     place = place.union_all(select(place.c.place + 1).where(place.c.place < points - 1))
     target = RUNS.round * place.c.place / max(1, points - 1)
@@ -175,10 +178,10 @@ def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dic
         query = query.where(RUNS.run.in_([run for run, name in chosen.items() if name == metric]))
         with store.reading() as connection:
             for run, number in connection.execute(query.order_by(RUNS.run, place.c.place)):
-                found[run].append(finite_or_none(number))
-    return found
+                curves[run].append(finite_or_none(number))
+    return curves
 
 
 def finite_or_none(value: float | None) -> float | None:
-    """Return `value`, or None if it is not finite and so cannot be drawn."""
-    return None if value is None or value - value != 0 else value  # true for NaN and both infinities
+    """Return a number unchanged, or None if it is NaN or infinite, which JSON cannot represent."""
+    return value if value is not None and math.isfinite(value) else None

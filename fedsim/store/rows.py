@@ -1,4 +1,4 @@
-"""Convert events to idempotent upserts on the tables of the store."""
+"""Write a run's events to the database tables. Writing the same event twice leaves the same rows."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ class _PendingRows:
 
 
 def apply(connection: Connection, events: Iterable[Event]) -> None:
-    """Write events in order, inside the caller's transaction."""
+    """Write the events of one or more runs to the database tables in order, inside the caller's transaction."""
     batch = _PendingRows()
     for event in events:
         match event:
             case RoundDone() | Evaluated():
-                _measure(batch, event)
+                _add_metric_rows(batch, event)
             case Notice():
                 row = _build_notice_row(event)
                 batch.notices[row[:6]] = row  # the key is every column except text and time
             case RunStarted():
                 batch.write(connection)  # earlier events must be written first
-                _start(connection, event)
+                _write_run_start(connection, event)
             case RolledBack():
                 batch.write(connection)
                 _roll_back(connection, event)
@@ -90,13 +90,13 @@ def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> No
     names, key = table.columns.keys(), table.primary_key.columns.keys()
     marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
     changed = ", ".join(f"{name} = excluded.{name}" for name in names if name not in key)
-    most = MOST_CELLS // len(names)
-    for first in range(0, len(rows), most):
-        some = rows[first : first + most]
+    rows_per_statement = MOST_CELLS // len(names)
+    for first in range(0, len(rows), rows_per_statement):
+        chunk = rows[first : first + rows_per_statement]
         connection.exec_driver_sql(
-            f"INSERT INTO {table.name} ({', '.join(names)}) VALUES {', '.join([f'({marks})'] * len(some))} "
+            f"INSERT INTO {table.name} ({', '.join(names)}) VALUES {', '.join([f'({marks})'] * len(chunk))} "
             f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}",
-            tuple(chain.from_iterable(some)),
+            tuple(chain.from_iterable(chunk)),
         )
 
 
@@ -118,7 +118,7 @@ def _dump_json(value: Mapping[str, Any]) -> str:
     return sanitize_text(json.dumps(to_json_types(value), allow_nan=False))
 
 
-def _measure(batch: _PendingRows, event: RoundDone | Evaluated) -> None:
+def _add_metric_rows(batch: _PendingRows, event: RoundDone | Evaluated) -> None:
     run, round = event.run, event.round
     for name, value in event.values.items():
         number = float(value)
@@ -140,7 +140,7 @@ def _build_notice_row(event: Notice) -> Row:
     return event.run, event.round, kind, client, host, event.attempt, sanitize_text(event.text), event.wall_time
 
 
-def _start(connection: Connection, event: RunStarted) -> None:
+def _write_run_start(connection: Connection, event: RunStarted) -> None:
     # A resumed run keeps its start time and its progress.
     connection.execute(
         upsert(connection, schema.runs, keep=("started", "round")),
@@ -169,9 +169,9 @@ def _start(connection: Connection, event: RunStarted) -> None:
 def _roll_back(connection: Connection, event: RolledBack) -> None:
     for table in (schema.metrics, schema.blobs):
         connection.execute(delete(table).where(table.c.run == event.run, table.c.round > event.round))
-    about = schema.notices.c
-    beyond = (about.run == event.run) & (about.round > event.round) & (about.client >= 0)
-    connection.execute(delete(schema.notices).where(beyond))
+    columns = schema.notices.c
+    undone = (columns.run == event.run) & (columns.round > event.round) & (columns.client >= 0)
+    connection.execute(delete(schema.notices).where(undone))
     runs = schema.runs
     reached = case((runs.c.round > event.round, event.round), else_=runs.c.round)
     connection.execute(update(runs).where(runs.c.run == event.run).values(round=reached, updated=event.wall_time))

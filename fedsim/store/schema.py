@@ -1,4 +1,4 @@
-"""The tables of the store and their schema version.
+"""The tables of the results database (the store) and their schema version.
 
 The primary keys make writes idempotent. A metric's key is (run, metric, round), in this order because metrics are read
 as series. A later schema version must migrate older stores; fedsim rejects a store with a newer version.
@@ -106,7 +106,7 @@ tags = Table(
 
 
 class StoreError(Exception):
-    """The database cannot be used as a store. The message gives the reason."""
+    """A database cannot hold fedsim's results, because it has a newer schema or belongs to another program."""
 
 
 def prepare(connection: Connection) -> None:
@@ -117,22 +117,22 @@ def prepare(connection: Connection) -> None:
     """
     if connection.dialect.name == "postgresql":
         connection.execute(text("SELECT pg_advisory_xact_lock(7306920)"))
-    found = set(inspect(connection).get_table_names())
-    if version.name not in found:
-        clash = sorted(found & set(metadata.tables))
+    existing = set(inspect(connection).get_table_names())
+    if version.name not in existing:
+        clash = sorted(existing & set(metadata.tables))
         if clash:
             raise StoreError(f"this database already has a table {clash[0]} that is not fedsim's; use another database")
         metadata.create_all(connection, checkfirst=False)
         connection.execute(version.insert().values(version=VERSION))
         return
     check(connection)
-    for later in (senders, tags):
-        if later.name not in found:
-            later.create(connection)
+    for table in (senders, tags):
+        if table.name not in existing:
+            table.create(connection)
 
 
 def check(connection: Connection) -> None:
-    """Raise StoreError if the store's schema version differs from the one that this fedsim supports."""
+    """Raise StoreError if the database's schema version differs from the one that this fedsim supports."""
     number = connection.execute(version.select()).scalar()
     if number != VERSION:
         raise StoreError(
@@ -141,7 +141,7 @@ def check(connection: Connection) -> None:
 
 
 def get_insert_statement(dialect: str, table: Table) -> Any:
-    """Return the dialect's own INSERT statement, which supports ON CONFLICT."""
+    """Return the PostgreSQL or SQLite INSERT statement for a table. Unlike the generic one, it supports ON CONFLICT."""
     if dialect == "postgresql":  # imported here because each dialect is slow to import
         from sqlalchemy.dialects import postgresql
 

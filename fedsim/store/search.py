@@ -25,7 +25,7 @@ ARCHIVED = "archived"
 class RunFilter:
     """A filter for searching runs. A field that is None matches every run.
 
-    A run must contain all words of `text`, and belong to the same comparison or sweep as the run with the id `beside`.
+    A run must contain all words of `text`, and belong to the same comparison or sweep as the run `same_study_as`.
     The other fields must match exactly. Archived runs match only `tag="archived"`.
     """
 
@@ -38,7 +38,7 @@ class RunFilter:
 
 
 class FoundRun(NamedTuple):
-    """A search result. `tags` maps each tag to its note; `home` is the folder of the store's file."""
+    """A run that matches a search: its id, its folder, the database's folder, and its tags with their notes."""
 
     run: str
     folder: str = ""
@@ -52,7 +52,7 @@ class FoundRun(NamedTuple):
 
     @property
     def tagged(self) -> str:
-        """The tags and their notes as one line of text."""
+        """The run's tags and their notes as one line of text."""
         return ", ".join(f"{tag} ({note})" if note else tag for tag, note in self.tags.items())
 
 
@@ -66,27 +66,27 @@ def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
     query = query.where(and_(true(), *exact)).order_by(RUNS.started.desc(), RUNS.run)
     with store.reading() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
-        together = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
+        reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
     tags, home, words = read_tags(store), _find_store_folder(store), (which.text or "").casefold().split()
-    place = _get_study_folder(together, home)
-    kept = []
+    study_folder = _get_study_folder(reference_folder, home)
+    matches = []
     for row in rows:
-        own = tags.get(row[0], {})
-        if (which.tag is not None and which.tag not in own) or (which.tag != ARCHIVED and ARCHIVED in own):
+        run_tags = tags.get(row[0], {})
+        if (which.tag is not None and which.tag not in run_tags) or (which.tag != ARCHIVED and ARCHIVED in run_tags):
             continue
         if (
             which.beside is not None
             and row[0] != which.beside
-            and (not place or _get_study_folder(row[5], home) != place)
+            and (not study_folder or _get_study_folder(row[5], home) != study_folder)
         ):
             continue
-        one = FoundRun(row[0], row[5], home, own)
+        match = FoundRun(row[0], row[5], home, run_tags)
         if words:
-            text = "\n".join((*row, one.group, one.tagged)).casefold()
+            text = "\n".join((*row, match.group, match.tagged)).casefold()
             if not all(word in text for word in words):
                 continue
-        kept.append(one)
-    return kept
+        matches.append(match)
+    return matches
 
 
 def _find_store_folder(store: Store) -> str:

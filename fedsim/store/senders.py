@@ -1,4 +1,4 @@
-"""Ownership of runs that are sent to the service: only the token that started a run may write to it."""
+"""Ownership of the runs that are sent to `fedsim serve`: only the token that started a run may write to it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ NOBODY = ""
 
 
 class RunOwnershipError(Exception):
-    """The run was started by another sender. The message names the run."""
+    """A request tried to write to a run that was started with a different access token. The message names the run."""
 
 
 def hash_token(token: str | None) -> str:
-    """Return an identifier for a token. The token cannot be recovered from it.
+    """Return a short hash that identifies an access token without revealing it.
 
     >>> hash_token("a"), hash_token(None)
     ('ca978112ca1bbdca', '')
@@ -33,12 +33,12 @@ def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> 
     """
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))
-    fresh = sorted(set(wanted) - known)
-    if sender != NOBODY and fresh:
-        rows = [{"run": run, "sender": sender} for run in fresh]
+    new_runs = sorted(set(wanted) - known)
+    if sender != NOBODY and new_runs:
+        rows = [{"run": run, "sender": sender} for run in new_runs]
         connection.execute(schema.get_insert_statement(connection.dialect.name, table).on_conflict_do_nothing(), rows)
-    found = connection.execute(select(table).where(table.c.run.in_(wanted))).mappings()
-    owners = {row["run"]: row["sender"] for row in found}
+    owner_rows = connection.execute(select(table).where(table.c.run.in_(wanted))).mappings()
+    owners = {row["run"]: row["sender"] for row in owner_rows}
     for run in sorted(wanted):
         if owners.get(run, NOBODY) != sender:
             raise RunOwnershipError(

@@ -1,4 +1,4 @@
-"""The sink that writes events to the store. Events that cannot be written wait in a spool file."""
+"""Write a run's events to the results database. While that fails, the events wait in a local file (the spool)."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class DatabaseSink(SpoolingSink):
         self._runs: set[str] = set()
 
     def write(self, events: Sequence[Event]) -> None:
-        """Write events to the store or the spool, and record which runs are active."""
+        """Write events to the database, or to the local buffer file if the database is unavailable."""
         starts = {event.run: event for event in events if isinstance(event, RunStarted)}
         self._runs.update(starts)
         self._shared.starts |= starts
@@ -50,7 +50,7 @@ class DatabaseSink(SpoolingSink):
         self.interval_s = max(Sink.interval_s, min(LATEST_S, EACH_S * len(self._shared.starts)))
 
     def close(self) -> None:
-        """Try once more to deliver the spool, and warn if events remain in it."""
+        """Try once more to write the buffered events to the database, and warn if any remain."""
         for run in self._runs:
             self._shared.starts.pop(run, None)
         super().close()
@@ -59,12 +59,12 @@ class DatabaseSink(SpoolingSink):
         return self._name
 
     def _deliver_events(self, events: Sequence[Event]) -> None:
-        with self._shared.turn:
+        with self._shared.lock:
             try:
                 store, new = self._shared.open_store()
                 if new:
                     file = get_sqlite_file(store.url)
-                    self._deliver_others(store.write, None if file is None else file.absolute().parent)
+                    self._deliver_abandoned_spools(store.write, None if file is None else file.absolute().parent)
                 store.write(events)
             except BaseException:
                 self._shared.close()
@@ -72,15 +72,18 @@ class DatabaseSink(SpoolingSink):
 
     def _close_connection(self) -> None:
         if not self._shared.starts:  # no other run of this process uses the connection
-            with self._shared.turn:
+            with self._shared.lock:
                 self._shared.close()
 
 
 class _SharedConnection:
-    """The connection that all runs of this process share. `turn` is its lock; `starts` holds the active runs."""
+    """The database connection that all runs of this process share.
+
+    `starts` holds the start events of the active runs.
+    """
 
     def __init__(self, url: URL, busy_s: float) -> None:
-        self.turn = threading.Lock()
+        self.lock = threading.Lock()
         self.starts: dict[str, RunStarted] = {}
         self._url, self._busy_s = url, busy_s
         self._store: Store | None = None
@@ -115,43 +118,43 @@ def _get_shared_connection(url: URL, busy_s: float) -> _SharedConnection:
 
 
 class SpoolOnlySink(Sink):
-    """Writes all events to a spool file, to be delivered after the run folder is moved to the store's machine."""
+    """Saves all events in a file, to be delivered once the run folder is moved to the database's machine."""
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
         self._spool = Spool(spool, hide_password(parse(address)))
 
     def write(self, events: Sequence[Event]) -> None:
-        """Append events to the spool and sync it to disk."""
+        """Append events to the buffer file and flush it to disk."""
         self._spool.append(events)
 
     def close(self) -> None:
-        """Close the spool. Its events stay in the file."""
+        """Close the buffer file. Its events stay in the file."""
         self._spool.close()
 
 
 def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
-    """Write the events of a spool file to a store, remove the file, and return the number of events.
+    """Write a file of undelivered events (a spool) to a database, remove the file, and return the number of events.
 
     Raises BlockingIOError if the run that owns the spool is still running. Errors of the store are passed on.
     """
-    waiting = Spool(spool)
-    if not waiting.has_undelivered_events:
+    buffered = Spool(spool)
+    if not buffered.has_undelivered_events:
         return 0
     opened = store if isinstance(store, Store) else Store(store)
     try:
-        return waiting.deliver(opened.write)
+        return buffered.deliver(opened.write)
     finally:
-        waiting.close()
+        buffered.close()
         if opened is not store:
             opened.close()
 
 
 def deliver_home(spool: str | Path) -> None:
-    """Write a spool file's events to the SQLite store named in its header. On any error, keep the spool file."""
+    """Write a file of undelivered events to the SQLite database named in its header. On any error, keep the file."""
     try:
-        meant = parse(Spool(spool).read_target_address())
-        if get_sqlite_file(meant) is not None:
-            deliver_spool(spool, str(get_sqlite_file(meant)))
+        url = parse(Spool(spool).read_target_address())
+        if get_sqlite_file(url) is not None:
+            deliver_spool(spool, str(get_sqlite_file(url)))
     except Exception as error:  # for example, a running process has the spool open
         log.debug("%s: %s", spool, error)
 

@@ -18,7 +18,7 @@ MEMORY_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", 
 
 
 def cpu_limit(proc: Path) -> float | None:
-    """Return the CPU quota in cores, or None if there is no quota."""
+    """Return the CPU quota of this process's container or job in cores, or None if there is no quota."""
     limits = []
     for group in _find_cgroup_folders(proc, "cpu"):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
@@ -30,29 +30,30 @@ def cpu_limit(proc: Path) -> float | None:
 
 
 def memory_limit(proc: Path) -> int | None:
-    """Return the memory limit in bytes, or None if there is no limit."""
-    limits = []
-    for group in _find_cgroup_folders(proc, "memory"):
-        for limit_file, _, _ in MEMORY_FILES:
-            with suppress(OSError, ValueError):  # the other version, or the limit "max"
-                limits.append(int((group / limit_file).read_text()))
-    return min((limit for limit in limits if limit < UNLIMITED), default=None)
+    """Return the memory limit of this process's container or job in bytes, or None if there is no limit."""
+    return min((limit for limit, _, _ in _read_memory_limits(proc)), default=None)
 
 
 def free_memory(proc: Path) -> int | None:
-    """Return the bytes that can still be allocated below the memory limit, or None if there is no limit."""
+    """Return how many more bytes fit below the memory limit of this container or job, or None if there is no limit."""
     free = []
-    for group in _find_cgroup_folders(proc, "memory"):
-        for limit_file, usage_file, prefix in MEMORY_FILES:
-            with suppress(OSError, ValueError):  # the other version, or the limit "max"
-                limit = int((group / limit_file).read_text())
-                if limit < UNLIMITED:
-                    used = int((group / usage_file).read_text()) - _page_cache(group, prefix)
-                    free.append(max(0, limit - max(0, used)))
+    for limit, usage_file, prefix in _read_memory_limits(proc):
+        with suppress(OSError, ValueError):
+            used = int(usage_file.read_text()) - _read_page_cache_bytes(usage_file.parent, prefix)
+            free.append(max(0, limit - max(0, used)))
     return min(free, default=None)
 
 
-def _page_cache(group: Path, prefix: str) -> int:
+def _read_memory_limits(proc: Path) -> Iterator[tuple[int, Path, str]]:
+    """Yield each cgroup's memory limit, with the file that holds its usage and its key prefix in `memory.stat`."""
+    for group in _find_cgroup_folders(proc, "memory"):
+        for limit_file, usage_file, prefix in MEMORY_FILES:
+            with suppress(OSError, ValueError):  # the other version, or the limit "max"
+                if (limit := int((group / limit_file).read_text())) < UNLIMITED:
+                    yield limit, group / usage_file, prefix
+
+
+def _read_page_cache_bytes(group: Path, prefix: str) -> int:
     """Return the bytes of cached files. They count as used, but the kernel drops them before it kills a process."""
     try:
         stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
@@ -74,12 +75,12 @@ def _find_cgroup_folders(proc: Path, controller: str) -> Iterator[Path]:
         mount, _, file_system = line.partition(" - ")
         kind, *_, options = file_system.split(" ")
         if kind == "cgroup2":
-            own = paths.get("")
+            group_path = paths.get("")
         elif kind == "cgroup" and controller in options.split(","):
-            own = paths.get(controller)
+            group_path = paths.get(controller)
         else:
             continue
         root, mount_point = mount.split(" ")[3:5]
-        if own is not None and Path(own).is_relative_to(root):
-            inside = Path(own).relative_to(root)
+        if group_path is not None and Path(group_path).is_relative_to(root):
+            inside = Path(group_path).relative_to(root)
             yield from (Path(mount_point, level) for level in (inside, *inside.parents))

@@ -55,7 +55,7 @@ def build_write_error(path: Path, error: OSError) -> DiskError:
 
 
 def _describe_free_space(path: Path) -> str:
-    folder = next((place for place in (path, *path.parents) if place.is_dir()), Path("/"))
+    folder = next((parent for parent in (path, *path.parents) if parent.is_dir()), Path("/"))
     try:
         return f"{shutil.disk_usage(folder).free} bytes free in {folder}"
     except OSError:
@@ -103,8 +103,7 @@ def atomic_folder(path: str | Path) -> Iterator[Path]:
     """Yield a new temporary folder. If the block succeeds, sync its files and rename it to `path`.
 
     `path` must be missing or empty, and it gets all files at once. Raises `DiskError` if the disk is full or the parent
-    is
-    not writable, and removes the temporary folder in that case.
+    folder is not writable, and removes the temporary folder in that case.
     """
     final = Path(path)
     temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY}")
@@ -131,10 +130,10 @@ def _sync_file(path: Path) -> None:
 
 def remove_temporaries(folder: str | Path) -> list[Path]:
     """Remove the temporary files that a killed process left in a folder. No other process may be writing there."""
-    found = list(Path(folder).glob(f".*{TEMPORARY}"))
-    for item in found:
+    leftovers = list(Path(folder).glob(f".*{TEMPORARY}"))
+    for item in leftovers:
         if item.is_dir() and not item.is_symlink():
             shutil.rmtree(item, ignore_errors=True)
         else:
             item.unlink(missing_ok=True)
-    return found
+    return leftovers

@@ -17,7 +17,7 @@ YOUNG = 10_000
 
 
 def collect_seldom() -> None:
-    """Search for reference cycles less often. Objects outside cycles are still freed immediately."""
+    """Make Python's garbage collector run less often. Objects outside reference cycles are still freed immediately."""
     gc.set_threshold(YOUNG)
 
 
@@ -38,14 +38,17 @@ def long_lived_allocations() -> Iterator[None]:
 
 
 class GarbageCounter:
-    """Counts the bytes released in reference cycles. The collector counts only objects, not their sizes."""
+    """Counts the bytes of discarded objects that only the garbage collector can free, to decide when to run it."""
 
     def __init__(self) -> None:
         self.nbytes = 0
 
-    def clear_above(self, most: int) -> None:
-        """Run a collection if more than `most` bytes were released. A collection takes about 0.1 s."""
-        if self.nbytes > most:
+    def clear_above(self, max_bytes: int) -> None:
+        """Run the garbage collector if more than `max_bytes` are waiting to be freed.
+
+        A collection takes about 0.1 s.
+        """
+        if self.nbytes > max_bytes:
             gc.collect()
             self.nbytes = 0
 
@@ -54,8 +57,7 @@ def skip_final_collection() -> None:
     """Skip the final garbage collections of a process that is about to exit.
 
     They are not skipped while a file is open for writing, because user code may rely on them to flush it. Objects in
-    cycles
-    get no `__del__` call, which Python does not guarantee anyway. `atexit` and `weakref.finalize` still run.
+    cycles get no `__del__` call, which Python does not guarantee anyway. `atexit` and `weakref.finalize` still run.
     """
     if not writes_files():
         gc.freeze()

@@ -33,7 +33,7 @@ def is_allocation_error(error: BaseException) -> bool:
 
 
 def describe_allocation_error() -> str:
-    """Return the message for a failed allocation."""
+    """Return the out-of-memory message for the user, with the memory limit and the settings that reduce memory use."""
     limit, name = memory_limit()
     return (
         f"out of memory: this process may use at most {limit:,} bytes ({name}); "

@@ -26,9 +26,9 @@ STYLE: dict[Any, Any] = {
 def set_plain_log_ticks(axis: Any) -> None:
     """Label a logarithmic axis with plain numbers. Its default labels are TeX, which `STYLE` does not render."""
 
-    def between(value: float, _: int) -> str:
+    def format_minor_tick(value: float, _: int) -> str:
         low, high = axis.get_view_interval()
         return f"{value:g}" if high < 10 * low and f"{value:e}"[0] in "25" else ""  # for an axis narrower than a decade
 
     axis.set_major_formatter(lambda value, _: f"{value:g}")
-    axis.set_minor_formatter(between)
+    axis.set_minor_formatter(format_minor_tick)

@@ -60,12 +60,12 @@ def _warn_without_locks(reason: str | None) -> None:
     )
 
 
-def get_open_file_limit(usual: int) -> int:
-    """Return the limit on open files, or `usual` if there is no limit or it cannot be queried."""
+def get_open_file_limit(default: int) -> int:
+    """Return how many files this process may have open, or `default` if there is no limit or it cannot be queried."""
     if not HAS_LOCKS:
-        return usual
+        return default
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return usual if soft == resource.RLIM_INFINITY else soft
+    return default if soft == resource.RLIM_INFINITY else soft
 
 
 def memory_ulimits() -> dict[str, int]:
@@ -78,7 +78,10 @@ def memory_ulimits() -> dict[str, int]:
 
 
 def writes_files() -> bool:
-    """Return whether a regular file other than the standard streams is open for writing. True if unknown."""
+    """Return whether this process has a regular file other than its standard streams open for writing.
+
+    True if unknown.
+    """
     try:
         numbers = {int(name) for name in os.listdir("/dev/fd")} - {0, 1, 2}
     except OSError:
@@ -115,8 +118,8 @@ def free_ram() -> int:
 
 def free_shared() -> int:
     """Return the bytes available for shared memory files, which also count against the memory limit."""
-    place = Path("/dev/shm")
-    return min(shutil.disk_usage(place).free, free_ram()) if place.is_dir() else free_ram()
+    folder = Path("/dev/shm")
+    return min(shutil.disk_usage(folder).free, free_ram()) if folder.is_dir() else free_ram()
 
 
 @cache
@@ -163,9 +166,9 @@ def get_processor_name() -> str:
 def count_oom_kills() -> int:
     """Return a counter that rises whenever the out-of-memory killer ends a process. Always 0 outside Linux."""
     count = 0
-    for place in (PROC / "vmstat", Path("/sys/fs/cgroup/memory.events")):
+    for path in (PROC / "vmstat", Path("/sys/fs/cgroup/memory.events")):
         try:
-            lines = place.read_text(encoding="ascii").splitlines()
+            lines = path.read_text(encoding="ascii").splitlines()
         except OSError:
             continue
         count += sum(int(line.split()[1]) for line in lines if line.startswith("oom_kill "))
@@ -188,7 +191,7 @@ def read_parent_pids() -> dict[int, int]:
     if _has_proc():
         return {int(name): _read_parent_pid(name) for name in os.listdir(PROC) if name.isdigit()}
     ps = _import_psutil()
-    return {} if ps is None else {one.pid: one.info["ppid"] or 0 for one in ps.process_iter(["ppid"])}
+    return {} if ps is None else {process.pid: process.info["ppid"] or 0 for process in ps.process_iter(["ppid"])}
 
 
 def _read_parent_pid(process: str) -> int:
@@ -213,8 +216,8 @@ def read_peak_memory(process: int) -> int:
         return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), 0)
     if process == os.getpid():
         return read_own_peak_memory()
-    found = _query_process(process, "memory_info")
-    return 0 if found is None else int(found.rss)
+    memory = _query_process(process, "memory_info")
+    return 0 if memory is None else int(memory.rss)
 
 
 def read_command_line(process: int) -> str:
@@ -239,12 +242,12 @@ def _import_psutil() -> Any:
     return psutil
 
 
-def _query_process(process: int, what: str) -> Any:
-    """Call the psutil method `what` on a process. Return None if it has ended or access is denied."""
+def _query_process(process: int, method: str) -> Any:
+    """Call the psutil method named `method` on a process. Return None if it has ended or access is denied."""
     ps = _import_psutil()
     if ps is None:
         return None
     try:
-        return getattr(ps.Process(process), what)()
+        return getattr(ps.Process(process), method)()
     except ps.Error:
         return None

@@ -1,7 +1,8 @@
-"""A folder behind an fsspec URL, such as `s3://bucket/prefix`, that holds checkpoints.
+"""Read and write checkpoints in a remote folder with an fsspec URL, such as `s3://bucket/prefix`.
 
 Object stores cannot rename atomically. A checkpoint therefore counts only once its manifest exists, and the manifest is
-written last. Each host uploads the files of its own nodes and reports their SHA-256 digests to the driver.
+written last. Each worker process uploads the files of its own clients and reports their SHA-256 digests to the main
+process.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def is_url(path: str) -> bool:
 
 @dataclass(frozen=True)
 class CheckpointURL:
-    """A remote folder. Its methods raise `DiskError` if the store cannot be reached, read or written."""
+    """A remote folder for checkpoints, such as an S3 prefix. Its methods raise `DiskError` if an operation fails."""
 
     url: str
 
@@ -46,12 +47,12 @@ class CheckpointURL:
 
     @property
     def name(self) -> str:
-        """The last part of the URL."""
+        """The name of the remote folder, which is the last part of its URL."""
         return self.url.rstrip("/").rpartition("/")[2]
 
     @property
     def parent(self) -> CheckpointURL:
-        """The folder that contains this one."""
+        """The remote folder that contains this folder."""
         return CheckpointURL(self.url.rstrip("/").rpartition("/")[0])
 
     def check(self) -> CheckpointURL:
@@ -62,7 +63,7 @@ class CheckpointURL:
         ScenarioError : fsspec does not know the protocol, or the package for it is not installed.
         """
         try:
-            _file_system(self.url)
+            _resolve_filesystem(self.url)
         except (ValueError, ImportError) as error:
             raise ScenarioError(f"checkpoint.path: {self.url}: {error}") from error
         return self
@@ -94,44 +95,47 @@ class CheckpointURL:
         """Return the sorted names of the subfolders, or with `kind="file"` of the files."""
         with self._open_filesystem() as (files, root):
             try:
-                found = files.ls(root, detail=True)
+                entries = files.ls(root, detail=True)
             except FileNotFoundError:
                 return []
-            return sorted(entry["name"].rstrip("/").rpartition("/")[2] for entry in found if entry["type"] == kind)
+            return sorted(entry["name"].rstrip("/").rpartition("/")[2] for entry in entries if entry["type"] == kind)
 
     def has_file(self, name: str) -> bool:
-        """Return whether the folder contains a file."""
+        """Return whether the remote folder contains a file with the given name."""
         with self._open_filesystem() as (files, root):
             return bool(files.exists(f"{root}/{name}"))
 
     def put(self, file: Path, name: str) -> None:
-        """Upload one local file under the given name."""
+        """Upload one local file to the remote folder, under the given name."""
         with self._open_filesystem() as (files, root):
             _make_folder(files, root)
             files.put_file(str(file), f"{root}/{name}")
 
     def get(self, name: str, file: Path) -> None:
-        """Download one file."""
+        """Download the file `name` from the remote folder to the local path `file`."""
         with self._open_filesystem() as (files, root):
             files.get_file(f"{root}/{name}", str(file))
 
     def upload(self, folder: Path) -> Digests:
-        """Upload the files of a local folder, and return their digests."""
+        """Upload all files of a local folder to the remote folder, and return their SHA-256 digests and sizes."""
         digests = hash_files(folder)
         for name in digests:
             self.put(folder / name, name)
         return digests
 
-    def download(self, folder: Path, stem: str = "") -> None:
-        """Download the files whose names begin with `stem` into a local folder."""
+    def download(self, folder: Path, prefix: str = "") -> None:
+        """Download the files whose names begin with `prefix` into a local folder."""
         with self._open_filesystem() as (files, root):
             for path in files.ls(root, detail=False):
                 name = path.rpartition("/")[2]
-                if name.startswith(stem):
+                if name.startswith(prefix):
                     files.get_file(path, str(folder / name))
 
     def remove(self, first: str | None = None) -> None:
-        """Remove the folder and its contents, beginning with the file `first`."""
+        """Remove the remote folder and its contents.
+
+        The file `first`, such as the manifest, is removed before the rest.
+        """
         with self._open_filesystem() as (files, root):
             if first is not None and files.exists(f"{root}/{first}"):
                 files.rm_file(f"{root}/{first}")
@@ -141,14 +145,14 @@ class CheckpointURL:
     @contextmanager
     def _open_filesystem(self) -> Iterator[tuple[Any, str]]:
         try:
-            files, root = _file_system(self.url)
+            files, root = _resolve_filesystem(self.url)
             files.invalidate_cache()  # other processes write here too
             yield files, root.rstrip("/")
         except Exception as error:  # each store's library has exceptions of its own
             raise DiskError(f"{self.url}: cannot be reached or written: {error!r}") from error
 
 
-def _file_system(url: str) -> tuple[Any, str]:
+def _resolve_filesystem(url: str) -> tuple[Any, str]:
     from fsspec.core import url_to_fs  # imported here, because most runs and studies use no URL
 
     files, root = url_to_fs(url)
@@ -164,24 +168,24 @@ def _make_folder(files: Any, root: str) -> None:
 
 def hash_files(folder: Path) -> Digests:
     """Return the SHA-256 digest and the size of every file in a folder."""
-    found: Digests = {}
+    digests: Digests = {}
     for path in sorted(folder.iterdir()):
         with path.open("rb") as file:
-            found[path.name] = (file_digest(file, "sha256").hexdigest(), path.stat().st_size)
-    return found
+            digests[path.name] = (file_digest(file, "sha256").hexdigest(), path.stat().st_size)
+    return digests
 
 
 def call_node_method(node: Any, method: str, arguments: Sequence[Any]) -> Any:
-    """Call a method of a node. If `save` or `restore` is given a URL, the node works on a temporary local copy."""
+    """Call a method on a node (a group of clients) by name. For a checkpoint URL, use a temporary local copy."""
     if not arguments or not isinstance(arguments[0], CheckpointURL):
         return getattr(node, method)(*arguments)
-    place, *rest = arguments
+    remote, *rest = arguments
     if method == CHECK_ACCESS:
-        return place.check().check_access()
+        return remote.check().check_access()
     with TemporaryDirectory(prefix="fedsim-") as name:
         if method == "restore":
-            place.download(Path(name), f"node-{node.index}.")  # the dot keeps node-1 from matching node-10
+            remote.download(Path(name), f"node-{node.index}.")  # the dot keeps node-1 from matching node-10
             node.restore(Path(name), *rest)
             return None
         getattr(node, method)(Path(name), *rest)
-        return place.upload(Path(name))
+        return remote.upload(Path(name))

@@ -12,7 +12,7 @@ _RECONSTRUCT, _SCALAR = np.empty(0, np.uint8).__reduce__()[0], np.float64(0).__r
 
 
 def _encode_latin1(text: str, encoding: str) -> bytes:
-    """Replace `_codecs.encode`, which Python 3 uses to store bytes in pickles for Python 2."""
+    """Stand in for `_codecs.encode`, which pickles use to store bytes, and allow only the latin1 encoding."""
     if encoding != "latin1":
         raise pickle.UnpicklingError(f"the pickle uses the encoding {encoding}; only latin1 is allowed")
     return text.encode("latin1")
@@ -32,10 +32,10 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         """Return an allowed class or function, or raise UnpicklingError."""
-        found = _ALLOWED.get((module, name))
-        if found is None:
+        allowed = _ALLOWED.get((module, name))
+        if allowed is None:
             raise pickle.UnpicklingError(f"the pickle refers to {module}.{name}; only arrays are allowed")
-        return found
+        return allowed
 
 
 def load_safe_pickle(content: bytes) -> Any:

@@ -30,21 +30,21 @@ class Stopped(KeyboardInterrupt):
 
 
 class StopSignals:
-    """Raises `Stopped` on the first signal, deferred inside `deferring`. A second signal ends the process at once.
+    """Turns Ctrl-C, SIGTERM and SIGHUP into the exception `Stopped`. A second signal ends the process at once.
 
-    Signal handlers are global, so each process has one instance, returned by `get_stop_signals()`.
+    Inside a `deferring` block, the exception is raised only when the block ends. Signal handlers are global, so each
+    process has one instance, returned by `get_stop_signals()`.
 
-    Set `led` in a child process whose parent kills it if it takes too long. It then ignores the second signal, because
-    a
-    scheduler that stops a process group reaches the child twice: directly and through its parent.
+    Set `ignores_second_signal` in a child process whose parent kills it if it takes too long. A scheduler that stops a
+    process group reaches such a child twice: directly and through its parent.
     """
 
     def __init__(self) -> None:
         self.led = False
         self._depth = 0
         self._received: int | None = None
-        self._held_back = False
-        self._before: dict[signal.Signals, Any] = {}
+        self._is_deferred = False
+        self._previous_handlers: dict[signal.Signals, Any] = {}
         self._hook = sys.unraisablehook
         self._thread = threading.main_thread().ident
 
@@ -54,16 +54,16 @@ class StopSignals:
                 return
             os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleanup, because it may be what hangs
         self._received = signum
-        self._held_back = self._depth > 0
-        if not self._held_back:
+        self._is_deferred = self._depth > 0
+        if not self._is_deferred:
             raise Stopped(signum)
 
-    def _defer_dropped_signal(self, found: sys.UnraisableHookArgs) -> None:
+    def _defer_dropped_signal(self, unraisable: sys.UnraisableHookArgs) -> None:
         """Defer a signal that arrived inside a finalizer, where Python discards exceptions."""
-        if isinstance(found.exc_value, Stopped):
-            self._held_back = True
+        if isinstance(unraisable.exc_value, Stopped):
+            self._is_deferred = True
         else:
-            self._hook(found)
+            self._hook(unraisable)
 
     @contextmanager
     def handling(self) -> Iterator[None]:
@@ -71,12 +71,12 @@ class StopSignals:
 
         Blocks may be nested. The outermost one installs the handlers and restores the previous ones.
         """
-        outermost = not self._before and threading.current_thread() is threading.main_thread()
+        outermost = not self._previous_handlers and threading.current_thread() is threading.main_thread()
         if outermost:
-            self._received, self._held_back = None, False
-            handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _under_nohup()]
+            self._received, self._is_deferred = None, False
+            handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _is_sighup_ignored()]
             self._hook, sys.unraisablehook = sys.unraisablehook, self._defer_dropped_signal
-            self._before = {number: signal.signal(number, self._handle_signal) for number in handled}
+            self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in handled}
         try:
             yield
         except Stopped:
@@ -85,19 +85,19 @@ class StopSignals:
             raise Stopped(self._received or signal.SIGINT) from None
         finally:
             if outermost:
-                for number, handler in self._before.items():
+                for number, handler in self._previous_handlers.items():
                     signal.signal(number, handler)
-                self._before, sys.unraisablehook = {}, self._hook
+                self._previous_handlers, sys.unraisablehook = {}, self._hook
 
     def reinstall_handlers(self) -> None:
-        """Reinstall the handlers after a library has replaced them."""
+        """Install fedsim's signal handlers again after a library, such as Ray, has replaced them."""
         if threading.current_thread() is threading.main_thread():
-            for number in self._before:
+            for number in self._previous_handlers:
                 signal.signal(number, self._handle_signal)
 
     @contextmanager
     def deferring(self) -> Iterator[None]:
-        """Defer signals until this block ends. Has no effect outside the main thread, which alone receives signals."""
+        """Delay Ctrl-C and other stop signals until this block ends. This has no effect outside the main thread."""
         if threading.get_ident() != self._thread:
             yield
             return
@@ -111,17 +111,17 @@ class StopSignals:
 
     def raise_deferred_signal(self) -> None:
         """Raise a deferred signal now. Call this inside a `deferring` block at a point where stopping is safe."""
-        if self._held_back and self._received is not None:
-            self._held_back = False
+        if self._is_deferred and self._received is not None:
+            self._is_deferred = False
             raise Stopped(self._received)
 
 
-def _under_nohup() -> bool:
+def _is_sighup_ignored() -> bool:
     """Return whether SIGHUP is ignored, as under `nohup`."""
     return signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
 
 
 @cache
 def get_stop_signals() -> StopSignals:
-    """Return this process's `StopSignals` instance."""
+    """Return the object that handles Ctrl-C, SIGTERM and SIGHUP in this process."""
     return StopSignals()

@@ -18,7 +18,7 @@ def escape_control_characters(text: str) -> str:
     >>> print(escape_control_characters("\x1b[2Jgone"))
     \x1b[2Jgone
     """
-    return _CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 class EscapingStream:
@@ -46,7 +46,7 @@ class EscapingStream:
 
 @contextmanager
 def as_written() -> Iterator[None]:
-    """Turn off escaping inside this block, so that a user's program can print in color."""
+    """Let terminal control characters through inside this block, so that a user's program can print in color."""
     out, err = (
         stream.rich_proxied_file if isinstance(stream, EscapingStream) else stream
         for stream in (sys.stdout, sys.stderr)

@@ -13,4 +13,7 @@ PACKAGES = {"fedsim": "fedsim-lab", "flwr": "flwr", "ray": "ray", "torch": "torc
 @cache
 def read_versions() -> dict[str, str]:
     """Return the versions of Python and of the packages that can change a result."""
-    return {"python": platform.python_version(), **{name: metadata.version(it) for name, it in PACKAGES.items()}}
+    return {
+        "python": platform.python_version(),
+        **{name: metadata.version(distribution) for name, distribution in PACKAGES.items()},
+    }

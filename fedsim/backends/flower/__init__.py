@@ -1,1 +1,1 @@
-"""The Flower backend: run fedsim's nodes on Flower's engine, and run existing Flower apps on fedsim's engine."""
+"""The Flower backend: run fedsim's clients on Flower's engine, and run existing Flower apps on fedsim's engine."""

@@ -49,19 +49,19 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
     except (KeyError, ValueError) as error:
         text = " ".join(str(error).split())
         raise ScenarioError(f"{project}: not the configuration of a Flower app: {text}") from error
-    given = read_overrides(overrides)
-    unknown = [f"--run-config: {key}: the app has no such option; {_describe_options(key, config)}" for key in given]
-    wrong = [text for key, text in zip(given, unknown, strict=True) if key not in config]
-    if wrong:
-        raise ScenarioError("\n".join(wrong))
-    return FlowerApp(folder.absolute(), server, client, {**config, **given})
+    values = read_overrides(overrides)
+    options = ", ".join(config) or "none"
+    problems = [
+        f"--run-config: {key}: the app has no such option; it has {options}{did_you_mean(key, config)}"
+        for key in values
+        if key not in config
+    ]
+    if problems:
+        raise ScenarioError("\n".join(problems))
+    return FlowerApp(folder.absolute(), server, client, {**config, **values})
 
 
-def _describe_options(key: str, config: Mapping[str, Any]) -> str:
-    return f"it has {', '.join(config) or 'none'}{did_you_mean(key, config)}"
-
-
-def read_overrides(given: Sequence[str]) -> dict[str, Any]:
+def read_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     """Parse `--run-config` values: `key=value` pairs or TOML files. Text that Flower would silently ignore is an error.
 
     >>> read_overrides(["rounds=5 lr=0.1", 'train.name="a b"'])
@@ -72,16 +72,16 @@ def read_overrides(given: Sequence[str]) -> dict[str, Any]:
     fedsim.core.errors.ScenarioError: --run-config: lr: expected key=value with a number, true, false or "text"
     --run-config: rounds=five: expected key=value with a number, true, false or "text"
     """
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     problems = []
-    for piece, toml in (pair for text in given for pair in _split_overrides(text)):
+    for piece, toml in (pair for text in overrides for pair in _split_overrides(text)):
         try:
-            found.update(flatten_dict(tomllib.loads(toml)))
+            values.update(flatten_dict(tomllib.loads(toml)))
         except ValueError:
             problems.append(f'--run-config: {piece}: expected key=value with a number, true, false or "text"')
     if problems:
         raise ScenarioError("\n".join(problems))
-    return found
+    return values
 
 
 def _split_overrides(text: str) -> Iterator[tuple[str, str]]:
@@ -107,9 +107,9 @@ def load(app: FlowerApp, half: str) -> Any:
     module = reference.partition(":")[0]
     _prepare_import(app.folder, module.partition(".")[0])
     try:
-        found = load_app(reference, ScenarioError, app.folder)
+        loaded_app = load_app(reference, ScenarioError, app.folder)
         find_edited_files(_loaded_modules(app.folder).values())  # record the files' contents, to detect later edits
-        return found
+        return loaded_app
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # a missing dependency of the app; the traceback shows what imports it
@@ -127,19 +127,19 @@ def _loaded_modules(folder: Path) -> dict[str, str]:
     }
 
 
-def _prepare_import(folder: Path, wanted: str) -> None:
-    """Put the app's folder first on `sys.path`, and unload other modules that have the package name `wanted`.
+def _prepare_import(folder: Path, package: str) -> None:
+    """Put the app's folder first on `sys.path`, and unload other modules that have the top-level name `package`.
 
     Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """
-    mine = _loaded_modules(folder)
-    for name in mine if find_edited_files(mine.values()) else ():
+    app_modules = _loaded_modules(folder)
+    for name in app_modules if find_edited_files(app_modules.values()) else ():
         del sys.modules[name]
-    sys.path[:] = [str(folder), *(place for place in sys.path if place != str(folder))]
-    if not ((folder / wanted).is_dir() or (folder / f"{wanted}.py").is_file()):
+    sys.path[:] = [str(folder), *(entry for entry in sys.path if entry != str(folder))]
+    if not ((folder / package).is_dir() or (folder / f"{package}.py").is_file()):
         return
     for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] != wanted:
+        if name.partition(".")[0] != package:
             continue
         file = getattr(module, "__file__", None)
         if file is not None and not Path(file).is_relative_to(folder):

@@ -3,9 +3,9 @@
 Node ids are fixed, and replies are returned in message order. `push_messages` and `pull_messages` never block. Timeouts
 count from when a message was sent. Each node handles one message at a time, in the order received.
 
-Each node is assigned to one host, so that results are reproducible even if the app keeps state in its modules. A
-message
-may go to any free host only if the ServerApp might not wait for it: it was pushed, or its timeout is approaching.
+Each node is assigned to one host (worker process), so that results are reproducible even if the app keeps state in its
+modules. A message may go to another free host only if the ServerApp might not wait for the reply: the message was sent
+with `push_messages`, or its timeout is approaching.
 """
 
 from __future__ import annotations
@@ -34,7 +34,11 @@ OWN_HOST_WAIT = 0.25
 
 @dataclass(frozen=True)
 class PendingMessage:
-    """A queued message, its node, its sequence number at that node, and the time from which any host may take it."""
+    """A message from the ServerApp that is waiting for a worker process to run the ClientApp on it.
+
+    It has a destination node, a sequence number among that node's messages, and a time from which any worker may take
+    it.
+    """
 
     message: Message
     node: int
@@ -43,14 +47,14 @@ class PendingMessage:
 
     @property
     def key(self) -> str:
-        """The message's id."""
+        """The id under which the ServerApp asks for the reply to this message."""
         return self.message.metadata.message_id
 
 
 class AppGrid(FixedGrid):
-    """A thread-safe message queue between the ServerApp and the hosts that run the ClientApp.
+    """A thread-safe message queue between a Flower ServerApp and the worker processes that run the ClientApp.
 
-    `settled` is called whenever no work remains, before the last reply is delivered.
+    The callback `on_idle` is called whenever no work remains, before the last reply is delivered.
     """
 
     def __init__(
@@ -64,7 +68,7 @@ class AppGrid(FixedGrid):
         super().__init__(num_nodes)
         self.world = world
         self.num_hosts = num_hosts
-        self._settled = settled
+        self._on_idle = settled
         self._contexts = [
             Context(
                 run_id=RUN_ID,
@@ -77,7 +81,7 @@ class AppGrid(FixedGrid):
         ]
         self._changed = threading.Condition()
         self._count = 0
-        self._places = [0] * num_nodes
+        self._messages_per_node = [0] * num_nodes
         self._waiting: list[PendingMessage] = []
         self._busy: set[int] = set()
         self._sent: dict[str, Message] = {}
@@ -88,9 +92,9 @@ class AppGrid(FixedGrid):
     # Called by the ServerApp
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the available nodes. Without a participation process, these are all nodes."""
+        """Return the ids of the nodes that are available now: all nodes, unless participation is simulated."""
         with self._changed:
-            self._check()
+            self._raise_if_stopped()
         if self.world is not None:
             self.available = self.world.list_available_nodes(look=True).tolist()
         return super().get_node_ids()
@@ -102,132 +106,140 @@ class AppGrid(FixedGrid):
     def _queue_messages(self, messages: Iterable[Message], free_at: float) -> list[str]:
         ids, messages = [], list(messages)
         # Availability is decided once for the whole batch.
-        there = None if self.world is None else set(self.world.list_available_nodes(look=False).tolist())
+        available = None if self.world is None else set(self.world.list_available_nodes(look=False).tolist())
         if self.world is not None:
             self.world.count_sent_batch(messages)
         for message in messages:
             with self._changed:
-                self._check()
+                self._raise_if_stopped()
                 self._count += 1
                 message.metadata.__dict__["_message_id"] = f"{self._count:x}"
                 metadata = message.metadata
                 # The same check and error as in Flower's own grid.
                 if metadata.reply_to_message_id or metadata.ttl <= 0 or metadata.delivered_at:
                     raise ValueError(f"Invalid message: {message}")
-                wrong = validate_message(message, is_reply_message=False)
+                problems = validate_message(message, is_reply_message=False)
                 node = self.node_of(message)
-                if not wrong and not 0 <= node < self.num_nodes:
-                    wrong = [f"Invalid destination node ID for Message: {metadata.dst_node_id}"]
-                if wrong:
-                    log(ERROR, "; ".join(wrong))
+                if not problems and not 0 <= node < self.num_nodes:
+                    problems = [f"Invalid destination node ID for Message: {metadata.dst_node_id}"]
+                if problems:
+                    log(ERROR, "; ".join(problems))
                     continue
-                if self.world is not None and there is not None:
+                if self.world is not None and available is not None:
                     self.world.record_invitation(message, node)
-                    if node not in there:
-                        key, away = message.metadata.message_id, "node_unavail"
+                    if node not in available:
+                        key, error_kind = message.metadata.message_id, "node_unavail"
                         self._sent[key] = message
-                        self._replies[key] = flower.create_message_error_unavailable_res_message(message.metadata, away)
+                        self._replies[key] = flower.create_message_error_unavailable_res_message(
+                            message.metadata, error_kind
+                        )
                         ids.append(key)
                         continue
                 # Count per node, because this number seeds the random draws, which must not depend on the host.
-                self._places[node] += 1
-                asked = PendingMessage(copy_message(message), node, self._places[node], free_at)
-                self._sent[asked.key] = asked.message
-                self._waiting.append(asked)
+                self._messages_per_node[node] += 1
+                pending = PendingMessage(copy_message(message), node, self._messages_per_node[node], free_at)
+                self._sent[pending.key] = pending.message
+                self._waiting.append(pending)
                 self._changed.notify_all()
-            ids.append(asked.key)
+            ids.append(pending.key)
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the available replies in id order, once per id. As in Flower, a lost message gets an error reply."""
+        """Return the replies that have arrived for the given message ids, in that order and only once each.
+
+        As in Flower, a message that has expired gets an error reply.
+        """
         with self._changed:
-            self._check()
+            self._raise_if_stopped()
             return list(self._collect_replies(dict.fromkeys(message_ids)).values())
 
     def _collect_replies(self, keys: Iterable[str]) -> dict[str, Message]:
-        found = {}
+        replies = {}
         now = time.time()
         for key in keys:
             sent, reply = self._sent.get(key), self._replies.get(key)
             if sent is None or flower.message_ttl_has_expired(sent.metadata, now):
-                found[key] = flower.create_message_error_unavailable_ins_message(key, RUN_ID)
+                replies[key] = flower.create_message_error_unavailable_ins_message(key, RUN_ID)
             elif reply is not None and flower.message_ttl_has_expired(reply.metadata, now):
-                found[key] = flower.create_message_error_unavailable_res_message(sent.metadata, "msg_unavail")
+                replies[key] = flower.create_message_error_unavailable_res_message(sent.metadata, "msg_unavail")
             elif reply is not None:
-                found[key] = reply
-        for key in found:
+                replies[key] = reply
+        for key in replies:
             self._sent.pop(key, None)
             self._replies.pop(key, None)
-        return found
+        return replies
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
         """Send messages and wait up to `timeout` seconds. Return the replies in message order."""
         began = time.monotonic()
         limit = inf if timeout is None else began + timeout
         keys = self._queue_messages(messages, inf if timeout is None else began + OWN_HOST_WAIT * timeout)
-        found: dict[str, Message] = {}
+        replies: dict[str, Message] = {}
         with self._changed:
             while True:
-                self._check()
-                found.update(self._collect_replies(key for key in keys if key not in found))
+                self._raise_if_stopped()
+                replies.update(self._collect_replies(key for key in keys if key not in replies))
                 # Wake up every second, because a message can expire without any notification.
-                left = min(limit - time.monotonic(), 1.0)
-                if len(found) == len(keys) or left <= 0:
+                wait_s = min(limit - time.monotonic(), 1.0)
+                if len(replies) == len(keys) or wait_s <= 0:
                     break
-                self._changed.wait(left)
+                self._changed.wait(wait_s)
             for key in keys:
-                if key not in found:  # the reply will be discarded, but the node still handles the message
+                if key not in replies:  # the reply will be discarded, but the node still handles the message
                     self._sent.pop(key)
-        return [found[key] for key in keys if key in found]
+        return [replies[key] for key in keys if key in replies]
 
     # Called by the hosts
 
     def wait_for_message(self, host: int, patience_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
-        """Wait up to `patience_s` seconds for a message for this host, and return it with its node's context."""
+        """Wait for a message that this worker may handle.
+
+        Return it with its node's Flower `Context`, or None on timeout.
+        """
         until = time.monotonic() + patience_s
         with self._changed:
             while not self.closed:
                 now = time.monotonic()
-                asked = self._find_next_message(host, now)
-                if asked is not None:
-                    self._waiting.remove(asked)
-                    self._busy.add(asked.node)
-                    return asked, self._contexts[asked.node]
+                pending = self._find_next_message(host, now)
+                if pending is not None:
+                    self._waiting.remove(pending)
+                    self._busy.add(pending.node)
+                    return pending, self._contexts[pending.node]
                 if now >= until:
                     break
                 self._changed.wait(min([until, *(a.free_at for a in self._waiting if a.free_at > now)]) - now)
         return None
 
     def _find_next_message(self, host: int, now: float) -> PendingMessage | None:
-        """Return the first message that this host may handle. Each node's messages are handled in order."""
-        engaged = set(self._busy)
-        for asked in list(self._waiting):  # iterate over a copy, because expired messages are removed
-            if flower.message_ttl_has_expired(asked.message.metadata, time.time()):
-                self._waiting.remove(asked)
+        """Return the first queued message that a worker may handle now. Each node's messages are handled in order."""
+        blocked_nodes = set(self._busy)
+        for pending in list(self._waiting):  # iterate over a copy, because expired messages are removed
+            if flower.message_ttl_has_expired(pending.message.metadata, time.time()):
+                self._waiting.remove(pending)
                 continue
-            mine = asked.node % self.num_hosts == host or asked.free_at <= now
-            if mine and asked.node not in engaged:
-                return asked
-            engaged.add(asked.node)  # the node's later messages must wait for this one
+            may_handle = pending.node % self.num_hosts == host or pending.free_at <= now
+            if may_handle and pending.node not in blocked_nodes:
+                return pending
+            blocked_nodes.add(pending.node)  # the node's later messages must wait for this one
         return None
 
-    def deliver_reply(self, asked: PendingMessage, reply: Message, context: Context | None) -> None:
-        """Deliver a reply, and store the node's new context if there is one."""
-        reply.metadata.__dict__.update(_message_id=f"r{asked.key}", _reply_to_message_id=asked.key)
+    def deliver_reply(self, pending: PendingMessage, reply: Message, context: Context | None) -> None:
+        """Pass the ClientApp's reply on to the ServerApp, and store the node's updated `Context` if there is one."""
+        reply.metadata.__dict__.update(_message_id=f"r{pending.key}", _reply_to_message_id=pending.key)
         with self._changed:
             if context is not None:
-                self._contexts[asked.node] = context
-            self._busy.discard(asked.node)
+                self._contexts[pending.node] = context
+            self._busy.discard(pending.node)
             if self.world is not None:
-                self.world.record_reply(asked.node, reply)
-            if asked.key in self._sent:  # otherwise the ServerApp has stopped waiting for it
-                self._replies[asked.key] = reply
-            if self._settled is not None and not self._busy and not self._waiting:
-                self._settled()
+                self.world.record_reply(pending.node, reply)
+            if pending.key in self._sent:  # otherwise the ServerApp has stopped waiting for it
+                self._replies[pending.key] = reply
+            if self._on_idle is not None and not self._busy and not self._waiting:
+                self._on_idle()
             self._changed.notify_all()
 
     def record_failure(self, error: BaseException) -> None:
-        """Record a host's failure and wake up all waiting threads."""
+        """Record that a worker process has failed, and wake up all waiting threads so that they raise the error."""
         with self._changed:
             self._failure = self._failure or error
             self._changed.notify_all()
@@ -235,17 +247,17 @@ class AppGrid(FixedGrid):
     # Called by the main thread
 
     def check(self) -> None:
-        """Raise an error if a host has failed or the app's run has ended."""
+        """Raise the recorded error if a worker process that runs the ClientApp has failed."""
         if self._failure is not None:
             raise self._failure
 
-    def _check(self) -> None:
+    def _raise_if_stopped(self) -> None:
         self.check()
         if self.closed:
-            raise ClusterLostError("the run of this app has ended")
+            raise ClusterLostError("the Flower app has ended, so its ServerApp cannot send or receive more messages")
 
     def close(self) -> None:
-        """Stop handing out messages. Further calls from the ServerApp raise ClusterLostError."""
+        """Stop giving messages to the workers. Further calls from the ServerApp raise ClusterLostError."""
         with self._changed:
             self.closed = True
             self._changed.notify_all()

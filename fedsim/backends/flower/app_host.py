@@ -31,7 +31,7 @@ CapturedOutput = list[tuple[str, str]]
 
 
 class AppHost:
-    """Runs the ClientApp of an app for any of its nodes."""
+    """Loads a Flower app's ClientApp and runs it on the messages for any of the app's simulated nodes."""
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
         numerics.pin_numerics()
@@ -46,33 +46,33 @@ class AppHost:
         As in Flower, an exception in the app becomes an error reply and leaves the context unchanged. `key` seeds the
         app's random draws.
         """
-        mine = Context(
+        new_context = Context(
             **{**vars(context), "state": copy_records(context.state), "run_config": dict(context.run_config)}
         )
         seed_generators(self.seed, *key)
         try:
-            reply: Any = self.app(message, mine)
+            reply: Any = self.app(message, new_context)
         except SystemExit as end:  # not a subclass of Exception, and would otherwise end the host
             return self._error_reply(message, f"the ClientApp called sys.exit({end.code!r})", end), None
         except Exception as error:  # user code can raise anything
             return self._error_reply(message, "", error), None
         if not isinstance(reply, Message):
             return self._error_reply(message, f"the ClientApp returned a {type(reply).__name__}, not a Message"), None
-        return copy_message(reply), mine
+        return copy_message(reply), new_context
 
     def _error_reply(self, message: Message, text: str, error: BaseException | None = None) -> Message:
         """Return an error reply whose traceback starts at the first frame in the app's own code."""
         if error is not None:
             frames = traceback.extract_tb(error.__traceback__)
-            own = [k for k, frame in enumerate(frames) if Path(frame.filename).is_relative_to(self.folder)]
-            stack = "".join(traceback.StackSummary.from_list(frames[own[0] if own else 0 :]).format())
+            app_frames = [k for k, frame in enumerate(frames) if Path(frame.filename).is_relative_to(self.folder)]
+            stack = "".join(traceback.StackSummary.from_list(frames[app_frames[0] if app_frames else 0 :]).format())
             last = text or "".join(traceback.format_exception_only(error)).strip()
             text = f"Traceback (most recent call last):\n{stack}{last}"
         return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, text), reply_to=message)
 
 
 class RemoteAppHost:
-    """An `AppHost` in a separate process. The app's printed and logged output is returned with each reply."""
+    """Runs a Flower ClientApp in a Ray actor, and returns the app's printed and logged output with each reply."""
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
         self._output: CapturedOutput = []
@@ -88,7 +88,7 @@ class RemoteAppHost:
             self._problem = problem
 
     def report_startup(self) -> tuple[str | None, CapturedOutput]:
-        """Return the error from loading the app, or None, and the output so far."""
+        """Return the error message if the ClientApp could not be loaded (otherwise None), and its output so far."""
         return None if self._problem is None else str(self._problem), self._read_output()
 
     def handle(
@@ -154,9 +154,9 @@ def copy_message(message: Message) -> Message:
     delivered = metadata.delivered_at
     # Flower builds received messages with `metadata=`, although its type signatures omit that argument.
     if message.has_error():
-        made = Message(error=copy.copy(message.error), metadata=metadata)  # type: ignore[call-overload]
+        copied = Message(error=copy.copy(message.error), metadata=metadata)  # type: ignore[call-overload]
     else:
-        made = Message(content=copy_records(message.content), metadata=metadata)  # type: ignore[call-overload]
-    made.metadata.delivered_at = delivered
-    result: Message = made
+        copied = Message(content=copy_records(message.content), metadata=metadata)  # type: ignore[call-overload]
+    copied.metadata.delivered_at = delivered
+    result: Message = copied
     return result

@@ -1,4 +1,4 @@
-"""Apply a participation process to an existing Flower app, and record what happens in its rounds.
+"""Simulate client availability for an existing Flower app, and record the participants and metrics of its rounds.
 
 If the ServerApp uses `Strategy.start`, its rounds are those of Flower's loop. In a custom loop, each batch of training
 messages counts as one round. A strategy may wait for more nodes than are available. Each extra poll then advances the
@@ -46,22 +46,25 @@ class ObservedRound:
 
 
 class AppParticipation:
-    """Decides which nodes are available, and records each round. `over` receives a round's record when it ends."""
+    """Decides which nodes of a Flower app are available in each round, and records who trained and with what metrics.
+
+    The callback `on_round_end` receives the `ObservedRound` of each round when that round ends.
+    """
 
     def __init__(self, process: Process, over: Callable[[ObservedRound], None] | None = None) -> None:
         self.process = process
         self.params: dict[str, Any] = {}
-        self._over = over
-        self._late = 0
+        self._on_round_end = over
+        self._extra_rounds = 0
         self._batches = 0
         self._round: int | None = None
         self._polls: int | None = None
-        self._now: ObservedRound | None = None
-        self._lock = threading.RLock()  # reentrant, because `present` calls `close` with the lock held
+        self._current: ObservedRound | None = None
+        self._lock = threading.RLock()  # reentrant, because `list_available_nodes` calls `close` with the lock held
 
     @contextmanager
     def configuring_round(self, round: int) -> Iterator[None]:
-        """Mark the block in which the strategy configures a round. That round stays current until the next call."""
+        """Mark the block in which the Flower strategy selects the clients of a round, and make that round current."""
         with self._lock:
             self._round, self._polls = round, 0
         try:
@@ -70,110 +73,117 @@ class AppParticipation:
             self._polls = None
 
     def list_available_nodes(self, *, look: bool) -> Ids:
-        """Return the available nodes. `look` means that the ServerApp is polling, which may advance the process."""
+        """Return the nodes that are available in the current round.
+
+        `is_poll` means that the ServerApp has asked for the list. If it asks repeatedly, it is waiting for more nodes,
+        so the participation process moves on to its next round.
+        """
         with self._lock:
             round = self._batches + 1 if self._round is None else self._round
             if look and self._polls is not None:
-                self._late += self._polls >= USUAL_POLLS
+                self._extra_rounds += self._polls >= USUAL_POLLS
                 self._polls += 1
-            there = self.process.cohort(round + self._late)
-            if round and (self._now is None or self._now.round < round):
+            available = self.process.cohort(round + self._extra_rounds)
+            if round and (self._current is None or self._current.round < round):
                 self.close()
-                self._now = ObservedRound(round, there)
+                self._current = ObservedRound(round, available)
             # No node has been asked yet, so use the availability from the strategy's latest poll.
-            elif self._now is not None and not self._now.asked:
-                self._now.present = there
-            return there
+            elif self._current is not None and not self._current.asked:
+                self._current.present = available
+            return available
 
     def record_invitation(self, message: Message, node: int) -> None:
-        """Record that a node was asked to train."""
-        if message.metadata.message_type.startswith(MessageType.TRAIN) and self._now is not None:
+        """Record that a node was asked to train in the current round. Other types of message are ignored."""
+        if message.metadata.message_type.startswith(MessageType.TRAIN) and self._current is not None:
             with self._lock:
-                self._now.asked.add(node)
+                self._current.asked.add(node)
 
     def count_sent_batch(self, messages: Iterable[Message]) -> None:
-        """Count a batch of messages if it contains a training message."""
+        """Count a batch that contains training messages.
+
+        In a ServerApp with its own loop, each such batch is a round.
+        """
         self._batches += any(message.metadata.message_type.startswith(MessageType.TRAIN) for message in messages)
 
     def record_reply(self, node: int, reply: Message) -> None:
         """Record a node's reply to a training message."""
         with self._lock:
-            if self._now is None or not reply.metadata.message_type.startswith(MessageType.TRAIN):
+            if self._current is None or not reply.metadata.message_type.startswith(MessageType.TRAIN):
                 return
             if reply.has_error():
-                self._now.failed[node] = str(reply.error.reason)
+                self._current.failed[node] = str(reply.error.reason)
             else:
-                self._now.answered.add(node)
+                self._current.answered.add(node)
 
     def record_metrics(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
-        """Record the strategy's metrics for a round under `client`, `evaluate` or `server`."""
-        plain = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
+        """Record a round's metrics under `kind`: `client` (training), `evaluate` (on the clients) or `server`."""
+        scalars = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
         with self._lock:
-            if round == 0 and self._over is not None:
-                self._over(ObservedRound(0, np.zeros(0, np.int64), metrics={kind: plain}))
-            elif self._now is not None and self._now.round == round:
-                self._now.metrics.setdefault(kind, {}).update(plain)
+            if round == 0 and self._on_round_end is not None:
+                self._on_round_end(ObservedRound(0, np.zeros(0, np.int64), metrics={kind: scalars}))
+            elif self._current is not None and self._current.round == round:
+                self._current.metrics.setdefault(kind, {}).update(scalars)
 
     def close(self) -> None:
-        """End the current round and report its record."""
+        """End the current round, and pass its participants and metrics to the `on_round_end` callback."""
         with self._lock:
-            if self._now is not None and self._over is not None:
-                self._over(self._now)
-            self._now = None
+            if self._current is not None and self._on_round_end is not None:
+                self._on_round_end(self._current)
+            self._current = None
 
     @contextmanager
     def recording_rounds(self) -> Iterator[None]:
         """Patch Flower's `Strategy.start` within the block, to record its rounds, metrics and final model."""
-        world, start = self, Strategy.start
+        participation, start = self, Strategy.start
 
         @wraps(start)
-        def starting(strategy: Strategy, grid: Any, initial_arrays: Any, *given: Any, **named: Any) -> Any:
+        def start_and_record(strategy: Strategy, grid: Any, initial_arrays: Any, *args: Any, **kwargs: Any) -> Any:
             # The positional parameters of Flower's `start`, in order.
             names = ("num_rounds", "timeout", "train_config", "evaluate_config", "evaluate_fn")
-            options = {**dict(zip(names, given, strict=False)), **named}
+            options = {**dict(zip(names, args, strict=False)), **kwargs}
             evaluate = options.get("evaluate_fn")
             if evaluate is not None:
-                options["evaluate_fn"] = lambda round, arrays: world._evaluate(evaluate, round, arrays)
+                options["evaluate_fn"] = lambda round, arrays: participation._evaluate(evaluate, round, arrays)
             for method in CONFIGURE:
-                setattr(strategy, method, world._wrap_configure(getattr(strategy, method)))
+                setattr(strategy, method, participation._wrap_configure(getattr(strategy, method)))
             for method, kind in AGGREGATE.items():
-                setattr(strategy, method, world._wrap_aggregate(getattr(strategy, method), kind))
+                setattr(strategy, method, participation._wrap_aggregate(getattr(strategy, method), kind))
             try:
                 result = start(strategy, grid, initial_arrays, **options)
             finally:
                 for method in (*CONFIGURE, *AGGREGATE):
                     # The wrappers were set on the instance, so removing them restores the class's methods.
                     vars(strategy).pop(method, None)
-                world._round = None
-            world._store_arrays(result.arrays)
+                participation._round = None
+            participation._store_arrays(result.arrays)
             return result
 
-        with patch.object(Strategy, "start", starting):
+        with patch.object(Strategy, "start", start_and_record):
             yield
 
     def _wrap_configure(self, configure: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(configure)
-        def configure_round(server_round: int, *given: Any, **named: Any) -> Any:
+        def configure_round(server_round: int, *args: Any, **kwargs: Any) -> Any:
             with self.configuring_round(server_round):
                 # Consume a generator here, or it would run after the block has ended.
-                return list(configure(server_round, *given, **named))
+                return list(configure(server_round, *args, **kwargs))
 
         return configure_round
 
     def _wrap_aggregate(self, aggregate: Callable[..., Any], kind: str) -> Callable[..., Any]:
         @wraps(aggregate)
         def aggregate_round(server_round: int, replies: Any) -> Any:
-            found = aggregate(server_round, replies)
+            result = aggregate(server_round, replies)
             # `aggregate_train` returns (arrays, metrics), and `aggregate_evaluate` only metrics.
-            self.record_metrics(kind, found[1] if isinstance(found, tuple) else found, server_round)
-            return found
+            self.record_metrics(kind, result[1] if isinstance(result, tuple) else result, server_round)
+            return result
 
         return aggregate_round
 
     def _evaluate(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
-        found = evaluate(round, arrays)
-        self.record_metrics("server", found, round)
-        return found
+        result = evaluate(round, arrays)
+        self.record_metrics("server", result, round)
+        return result
 
     def _store_arrays(self, arrays: ArrayRecord | None) -> None:
         self.params = {} if arrays is None else {name: np.array(array.numpy()) for name, array in arrays.items()}

@@ -59,32 +59,32 @@ def run_app(
     ClusterLostError : a host died.
     """
     if hosts == 0:
-        return _run_here(app, num_nodes, seed, world)
+        return _run_in_process(app, num_nodes, seed, world)
     with open_ray_session(address, hosts):
         check_versions()
         return _run_on_ray(app, num_nodes, min(hosts, num_nodes), seed, world)
 
 
-def _run_here(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
+def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
     host = AppHost(app, seed)
-    before: list[Any] = []
+    saved_states: list[Any] = []
 
-    def settled() -> None:
-        put_back(before.pop())
+    def restore_random_state() -> None:
+        put_back(saved_states.pop())
 
-    grid = AppGrid(app, num_nodes, 1, settled, world)
+    grid = AppGrid(app, num_nodes, 1, restore_random_state, world)
     with _run_server(app, grid, seed) as server:
         while server.is_alive():
             server.check()
-            taken = grid.wait_for_message(0)
-            if taken is None:
+            work = grid.wait_for_message(0)
+            if work is None:
                 continue
-            asked, context = taken
-            if not before:  # save the ServerApp's random state, which is restored once no client work remains
-                before.append(get_generator_states())
-            reply, after = host.handle(asked.message, context, (asked.node + 1, asked.place))
-            _log_failure(asked.node, reply.error.reason if after is None else None)
-            grid.deliver_reply(asked, reply, after)
+            pending, context = work
+            if not saved_states:  # save the ServerApp's random state, which is restored once no client work remains
+                saved_states.append(get_generator_states())
+            reply, new_context = host.handle(pending.message, context, (pending.node + 1, pending.place))
+            _log_failure(pending.node, reply.error.reason if new_context is None else None)
+            grid.deliver_reply(pending, reply, new_context)
     return server.seconds
 
 
@@ -92,18 +92,18 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
     import ray
 
     # No restarts, because a new actor would lack the state that the app keeps in its modules.
-    actor: Any = ray.remote(num_cpus=1, max_restarts=0)(RemoteAppHost)
-    actors: list[Any] = [actor.remote(app, seed) for _ in range(num_hosts)]
+    actor_class: Any = ray.remote(num_cpus=1, max_restarts=0)(RemoteAppHost)
+    actors: list[Any] = [actor_class.remote(app, seed) for _ in range(num_hosts)]
     try:
-        for made in actors:
-            problem, output = _get(made.report_startup.remote())
+        for worker in actors:
+            problem, output = _wait_for_result(worker.report_startup.remote())
             _print_output(output)
             if problem is not None:
                 raise ScenarioError(problem)
         grid = AppGrid(app, num_nodes, num_hosts, world=world)
-        for number, made in enumerate(actors):
+        for number, worker in enumerate(actors):
             threading.Thread(
-                target=_forward_messages, args=(grid, number, made), name=f"app-host-{number}", daemon=True
+                target=_forward_messages, args=(grid, number, worker), name=f"app-host-{number}", daemon=True
             ).start()
         with _run_server(app, grid, seed) as server:
             while server.is_alive():
@@ -111,28 +111,28 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
                 server.wait(1.0)
         return server.seconds
     finally:
-        for made in actors:
-            ray.kill(made, no_restart=True)
+        for worker in actors:
+            ray.kill(worker, no_restart=True)
 
 
 def _forward_messages(grid: AppGrid, number: int, actor: Any) -> None:
-    """Forward messages to one Ray host and return its replies, one at a time, until the grid is closed."""
+    """Forward messages to one Ray actor and deliver its replies, one at a time, until the grid is closed."""
     try:
         while not grid.closed:
-            taken = grid.wait_for_message(number)
-            if taken is not None:
-                asked, context = taken
-                place = (asked.node + 1, asked.place)
-                reply, after, output = _get(actor.handle.remote(asked.message, context, place))
+            work = grid.wait_for_message(number)
+            if work is not None:
+                pending, context = work
+                seed_key = (pending.node + 1, pending.place)
+                reply, new_context, output = _wait_for_result(actor.handle.remote(pending.message, context, seed_key))
                 _print_output(output)
-                _log_failure(asked.node, reply.error.reason if after is None else None)
-                grid.deliver_reply(asked, reply, after)
+                _log_failure(pending.node, reply.error.reason if new_context is None else None)
+                grid.deliver_reply(pending, reply, new_context)
     except ClusterLostError as error:
         grid.record_failure(error)
 
 
-def _get(reference: Any) -> Any:
-    """Wait for the result of a call to a host."""
+def _wait_for_result(reference: Any) -> Any:
+    """Return the result of a call to a Ray actor. Raise ClusterLostError if the actor has died."""
     import ray
     from ray.exceptions import RayError
 
@@ -145,7 +145,7 @@ def _get(reference: Any) -> Any:
 
 
 def _print_output(output: CapturedOutput) -> None:
-    """Print a host's captured output. The lock keeps the output of different hosts from interleaving."""
+    """Print the output captured in a Ray actor. A lock keeps the output of different actors from interleaving."""
     with _PRINT_LOCK:
         for name, texts in groupby(output, key=itemgetter(0)):
             stream = sys.stdout if name == "stdout" else sys.stderr
@@ -178,7 +178,7 @@ class _ServerAppThread:
         self._thread = threading.Thread(target=self._run_server_app, name="server-app", daemon=True)
 
     def start(self) -> None:
-        """Start the ServerApp."""
+        """Start the thread that runs the ServerApp."""
         self._thread.start()
 
     def _run_server_app(self) -> None:
@@ -199,7 +199,7 @@ class _ServerAppThread:
         self._thread.join(seconds)
 
     def check(self) -> None:
-        """Raise an error if a host has died, or if the ServerApp waits for more nodes than exist.
+        """Raise an error if a worker process has died, or if the ServerApp waits for more nodes than exist.
 
         Flower would wait forever, but no further nodes can connect to a simulation.
         """
@@ -210,11 +210,11 @@ class _ServerAppThread:
             limit_s = frame.f_locals.get("timeout", inf)
             # Check the module too, because an app may define functions with the same names.
             if names and limit_s > MAX_TIMEOUT_S and str(frame.f_globals.get("__name__", "")).startswith("flwr."):
-                wanted = max(int(frame.f_locals.get(name, 0)) for name in names)
-                if wanted > self.grid.num_nodes:
+                required = max(int(frame.f_locals.get(name, 0)) for name in names)
+                if required > self.grid.num_nodes:
                     raise ScenarioError(
-                        f"the ServerApp waits for {wanted} nodes and there are {self.grid.num_nodes}: write --nodes "
-                        f"{wanted}, or lower what the app's strategy asks for (min_available_nodes, min_train_nodes, "
+                        f"the ServerApp waits for {required} nodes, but there are {self.grid.num_nodes}; pass --nodes "
+                        f"{required}, or lower the strategy's minimums (min_available_nodes, min_train_nodes, "
                         "min_evaluate_nodes; all are 2 by default)"
                     )
             frame = frame.f_back

@@ -1,9 +1,8 @@
 """Use a Flower ClientApp for local training, while fedsim selects the clients and aggregates their updates.
 
 The app receives what Flower's FedAvg would send: the model's `state_dict()` as `arrays`, and a `config` with
-`server-round` and `lr`. It replies with `arrays`, and with `metrics` that include `num-examples`. Its `Context.state`
-is
-stored as per-client state on the client's host.
+`server-round` and `lr`. It replies with `arrays`, and with `metrics` that include `num-examples`. fedsim keeps each
+client's `Context.state` between rounds, in the process that trains the client.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ EXAMPLES = "num-examples"
 
 @dataclass(frozen=True)
 class AppWork:
-    """A ClientApp that is not loaded yet. It includes its source files, for machines that lack the app's folder."""
+    """The settings for local training with a Flower ClientApp, with the app's source files for other machines."""
 
     project: FlowerProject
     run_config: Mapping[str, Any]
@@ -55,38 +54,44 @@ class AppWork:
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
     def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> _LoadedApp:
-        """Load the ClientApp. Raises ScenarioError if that fails."""
+        """Import the ClientApp and return an object that trains clients with it.
+
+        Raise ScenarioError if the import fails.
+        """
         app = FlowerApp(self.locate_folder(), "", self.project.client, self.run_config)
         return _LoadedApp(AppHost(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
-        """Describe the training method for the run's log."""
+        """Return the text that names this ClientApp as the training method in the run's log."""
         return f"the ClientApp of {self.project.folder.name}"
 
     def locate_folder(self) -> Path:
         """Return the app's folder on this machine: the original if it matches, and otherwise a temporary copy."""
-        place = self.project.folder
+        original = self.project.folder
         # Another machine may have a different or older app at the same path.
-        if all((place / name).is_file() and (place / name).read_bytes() == text for name, text in self.sources.items()):
-            return place
+        if all(
+            (original / name).is_file() and (original / name).read_bytes() == text
+            for name, text in self.sources.items()
+        ):
+            return original
         digest = sha256(b"\0".join(name.encode() + b"\0" + text for name, text in sorted(self.sources.items())))
         copy = Path(gettempdir(), f"fedsim-app-{digest.hexdigest()[:16]}")
         if not copy.is_dir():
-            with atomic_folder(copy) as folder:  # two hosts on one machine may write it at the same time
+            with atomic_folder(copy) as temporary:  # Two hosts on one machine may write it at the same time.
                 for name, text in self.sources.items():
-                    (folder / name).parent.mkdir(parents=True, exist_ok=True)
-                    (folder / name).write_bytes(text)
+                    (temporary / name).parent.mkdir(parents=True, exist_ok=True)
+                    (temporary / name).write_bytes(text)
         return copy
 
 
 class _LoadedApp:
-    """A ClientApp that is loaded on a host."""
+    """An imported Flower ClientApp that trains one client at a time for fedsim."""
 
     def __init__(
         self, host: AppHost, plan: AppWork, model: VectorizedModule, num_clients: int, work: LocalWork
     ) -> None:
         self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
-        self._where = str(plan.project.module or plan.project.folder)
+        self._location = str(plan.project.module or plan.project.folder)
         self._legacy = legacy_client.is_legacy(host.app)
         rate = find_learning_rate_option(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
@@ -105,19 +110,21 @@ class _LoadedApp:
         message = Message(content, dst_node_id=FIRST_NODE_ID + client, message_type=MessageType.TRAIN)
         # The id has no setter. Flower's own ids would differ between runs.
         message.metadata.__dict__["_message_id"] = f"{round:x}-{client:x}"
-        before = get_generator_states()  # the random generators are global, so restore them afterward
+        generator_states = get_generator_states()  # the random generators are global, so restore them afterward
         try:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
             with gpu.hiding_gpus_on_cpu(self._model.device):
-                reply, after = self._host.handle(message, self._create_context(client, state), (client + 1, round))
+                reply, new_context = self._host.handle(
+                    message, self._create_context(client, state), (client + 1, round)
+                )
         finally:
-            put_back(before)
-        if after is None:
+            put_back(generator_states)
+        if new_context is None:
             raise PluginError(self._summarize_traceback(str(reply.error.reason)))
         reply_content = reply.content
         if self._legacy:
-            reply_content = legacy_client.from_fit_result(reply_content, [*arrays], EXAMPLES, self._where)
-        return self._read_reply(reply_content, [*arrays], start, _serialize_state(after.state))
+            reply_content = legacy_client.from_fit_result(reply_content, [*arrays], EXAMPLES, self._location)
+        return self._read_reply(reply_content, [*arrays], start, _serialize_state(new_context.state))
 
     def _create_context(self, client: int, state: bytes | None) -> Context:
         return Context(
@@ -131,37 +138,39 @@ class _LoadedApp:
     def _summarize_traceback(self, reason: str) -> str:
         """Reduce a traceback to one line: the last location in the app's code, and the exception."""
         lines = reason.strip().splitlines()
-        own = [k for k, line in enumerate(lines) if line.strip().startswith(f'File "{self._host.folder}')]
-        raised = [k for k, line in enumerate(lines) if not line.startswith(" ") and k > max(own, default=0)]
+        app_lines = [k for k, line in enumerate(lines) if line.strip().startswith(f'File "{self._host.folder}')]
+        raised = [k for k, line in enumerate(lines) if not line.startswith(" ") and k > max(app_lines, default=0)]
         text = " ".join(" ".join(lines[raised[0] if raised else 0 :]).split())
-        if not own:
-            return f"{self._where}: {text}"
-        file, line = lines[own[-1]].strip().removeprefix('File "').split('", line ')
+        if not app_lines:
+            return f"{self._location}: {text}"
+        file, line = lines[app_lines[-1]].strip().removeprefix('File "').split('", line ')
         return f"{file}:{line.partition(',')[0]}: {text}"
 
     def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> CustomResult:
         """Validate a reply and convert it to a result. `names` are the keys of the arrays that the app received."""
-        found = list(content.array_records.values())
+        array_records = list(content.array_records.values())
         metric_records = list(content.metric_records.values())
-        if len(found) != 1:
-            raise PluginError(f"{self._where}: the reply must contain exactly one ArrayRecord, got {len(found)}")
+        if len(array_records) != 1:
+            raise PluginError(
+                f"{self._location}: the reply must contain exactly one ArrayRecord, got {len(array_records)}"
+            )
         metrics = {
             name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
         }
         examples = metrics.pop(EXAMPLES, None)
         if not isinstance(examples, int | float) or not examples >= 0:
-            raise PluginError(f"{self._where}: the reply's metrics must include {EXAMPLES!r} >= 0, got {examples}")
-        arrays = {name: array.numpy() for name, array in found[0].items()}
+            raise PluginError(f"{self._location}: the reply's metrics must include {EXAMPLES!r} >= 0, got {examples}")
+        arrays = {name: array.numpy() for name, array in array_records[0].items()}
         # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
-        if set(arrays) == {str(place) for place in range(len(arrays))} and set(arrays) != set(names):
+        if set(arrays) == {str(index) for index in range(len(arrays))} and set(arrays) != set(names):
             if len(arrays) != len(names):
-                wanted = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
-                raise PluginError(f"{self._where}: the reply holds a list of {len(arrays)} arrays, but {wanted}")
-            arrays = {name: arrays[str(place)] for place, name in enumerate(names)}
-        moved = self._model.load_state_dict(arrays, self._where, "of the arrays in the reply,")
-        delta = self._model.require_finite(moved - start[: self._model.layout.size], self._where)
+                expected = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
+                raise PluginError(f"{self._location}: the reply holds a list of {len(arrays)} arrays, but {expected}")
+            arrays = {name: arrays[str(index)] for index, name in enumerate(names)}
+        trained = self._model.load_state_dict(arrays, self._location, "of the arrays in the reply,")
+        delta = self._model.require_finite(trained - start[: self._model.layout.size], self._location)
         return CustomResult(
-            delta, self._model.read_buffers(), 1, int(examples), convert_metrics(metrics, self._where), state
+            delta, self._model.read_buffers(), 1, int(examples), convert_metrics(metrics, self._location), state
         )
 
 

@@ -1,4 +1,4 @@
-"""A Flower `ClientApp` that runs fedsim's nodes.
+"""A Flower `ClientApp` that trains fedsim's nodes, each of which is a fixed group of simulated clients.
 
 Flower may deliver each message to a different process, so a node cannot keep anything in memory. Its clients' stored
 updates and state are loaded from `Context.state` before each message, and saved there afterward.
@@ -33,12 +33,12 @@ QUERIES = ("audit", "get_lane_size", "find_personalized_clients", "read_client_t
 
 
 class NodeApp(ClientApp):
-    """Runs one or more nodes of a run, in whichever process Flower chooses.
+    """A Flower ClientApp that trains one or more groups of fedsim clients (nodes), in whichever process Flower chooses.
 
     Parameters
     ----------
-    host : returns the `Host` with the nodes' clients, given the context. It is called for every message.
-    read : returns the input files that this process has read, if it loads its own data.
+    get_host : returns the `Host` that trains the clients, given Flower's context. It is called for every message.
+    get_input_files : returns the input files that this process has read, if it loads its own data.
     """
 
     def __init__(
@@ -55,31 +55,31 @@ class NodeApp(ClientApp):
             action, _, _ = records.unpack(content)
             if action == WHERE:
                 config = context.node_config
-                files = [[list(one.key), one.role, one.path, one.sha256] for one in self.read(context)]
-                place = {
+                files = [[list(file.key), file.role, file.path, file.sha256] for file in self.read(context)]
+                description = {
                     "files": files,
                     "part": config.get("partition-id", NOWHERE),
                     "parts": config.get("num-partitions", 0),
                 }
-                return Message(records.pack(WHERE, place), reply_to=message)
+                return Message(records.pack(WHERE, description), reply_to=message)
         # The grid adds this record for routing, so remove it before the node sees the message.
         index = int(str(content.config_records.pop(NODE)["index"]))
         host = self.host(context)
         node = host.nodes[index]
         _load_state(node, host, context)
         if records.RECORD in content:
-            answer = _call_node_method(node, action, records.unpack_values(content))
+            reply = _call_node_method(node, action, records.unpack_values(content))
         else:
             began = perf_counter()
-            answer = host.handle(index, content)
-            answer[TIMING] = ConfigRecord({"seconds": perf_counter() - began})
+            reply = host.handle(index, content)
+            reply[TIMING] = ConfigRecord({"seconds": perf_counter() - began})
         for part, key in _list_persistent_parts(node):
             context.state[key] = arrays.record(**part.snapshot())
-        return Message(answer, reply_to=message)
+        return Message(reply, reply_to=message)
 
 
 def _load_state(node: Node, host: Host, context: Context) -> None:
-    """Load a node's stored updates and client state from the context."""
+    """Load the stored updates and the state of a node's clients from Flower's `Context`."""
     if node.states is not None:
         node.states = type(node.states)()
     for part, key in _list_persistent_parts(node):
@@ -89,11 +89,11 @@ def _load_state(node: Node, host: Host, context: Context) -> None:
 
 
 def _list_persistent_parts(node: Node) -> list[tuple[Memory | ClientStateStore, str]]:
-    """Return a node's persistent client data, each part with its key in the context."""
-    kept: list[tuple[Memory | ClientStateStore, str]] = [
-        (one, _build_state_key(node.index, name)) for name, one in node.memories.items()
+    """Return the data that a node's clients keep between rounds, each part with its key in `Context.state`."""
+    parts: list[tuple[Memory | ClientStateStore, str]] = [
+        (memory, _build_state_key(node.index, name)) for name, memory in node.memories.items()
     ]
-    return kept if node.states is None else [*kept, (node.states, f"states-{node.index}")]
+    return parts if node.states is None else [*parts, (node.states, f"states-{node.index}")]
 
 
 def _build_state_key(node: int, name: str) -> str:
@@ -101,7 +101,7 @@ def _build_state_key(node: int, name: str) -> str:
 
 
 def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
-    """Call a node's `save` or `restore` method, or one of `QUERIES`."""
+    """Call the node method that the server requested (`save`, `restore` or a query), and encode its result."""
     assert action in ("save", "restore", *QUERIES), (
         f"a node that runs under Flower does not support the action {action!r}"
     )
@@ -111,13 +111,13 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
 
 
 class StoredHost:
-    """Builds the `Host` of a Flower simulation once per process, from the settings and data in Ray's object store."""
+    """Builds the `Host` that trains clients in Flower's simulation, once per process, from Ray's object store."""
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:
         self.plan, self.data, self.num_nodes = plan, data, num_nodes
 
     def __call__(self, context: Context) -> Host:
-        """Return this process's host."""
+        """Return the `Host` of this process, which is built on the first call."""
         return _get_cached_host(self.plan, self.data, self.num_nodes)
 
 

@@ -1,4 +1,4 @@
-"""Run fedsim's nodes over a Flower grid: Flower's simulation, or SuperNodes connected to a SuperLink.
+"""Train fedsim's clients through a Flower grid: Flower's simulation, or SuperNodes connected to a SuperLink.
 
 Flower assigns random node ids. Each SuperNode is therefore asked once for its `partition-id`, which identifies it from
 then on. As with every other backend, messages are addressed by node, and replies are returned in node order.
@@ -40,13 +40,13 @@ class _Request:
 
 
 class FlowerGrid(NodeGrid):
-    """A grid with fixed node numbers on top of a Flower grid.
+    """Sends the messages of a fedsim run through a Flower grid, and maps Flower's random node ids to fixed numbers.
 
     Parameters
     ----------
-    link : Flower's grid.
-    stateful : whether nodes hold stored updates, so that a lost node's task cannot simply be retried.
-    check : raises an error if the process that runs the nodes has ended.
+    flower_grid : the grid of Flower's simulation or deployment.
+    stateful : whether nodes hold their clients' stored updates, so that a lost node's task cannot simply be retried.
+    check_alive : raises an error if the process that runs the nodes has ended.
     inputs : the server's input files. Nodes that load their own data must have identical files.
     """
 
@@ -65,29 +65,29 @@ class FlowerGrid(NodeGrid):
     ) -> None:
         identity = TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id
         super().__init__(num_nodes, notice)
-        # restore the identity that Flower's grid needs
+        # The base class overwrites the task identity, which Flower's grid needs.
         TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = identity
         self.link = link
         self.stateful = stateful
         self.training = training
         self.check = check
         self.inputs = inputs
-        self._asked: dict[str, _Request] = {}
+        self._in_flight: dict[str, _Request] = {}
         self._waiting: deque[_Request] = deque()
-        self._parts = num_nodes
-        self._ids: dict[int, int] = {}
+        self._num_partitions = num_nodes
+        self._flower_ids: dict[int, int] = {}
         self._seen: set[int] = set()
         self._wait_for_nodes()
 
     def _get_partition_id(self, node: int) -> int:
         """Return the partition id of the SuperNode that holds a node. One SuperNode may hold several nodes."""
-        return node % self._parts
+        return node % self._num_partitions
 
     def _wait_for_nodes(self) -> None:
         """Wait until all required SuperNodes are connected, and ask each new one for its partition id."""
-        began = said = time.monotonic()
+        began = last_notice = time.monotonic()
         questions: dict[str, int] = {}
-        while len(self._ids) < self._parts:
+        while len(self._flower_ids) < self._num_partitions:
             self.check()
             new = [n for n in sorted(self.link.get_node_ids()) if n not in self._seen]
             self._seen.update(new)
@@ -104,11 +104,11 @@ class FlowerGrid(NodeGrid):
                 elif reply.error.code not in LOST:
                     raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
-            missing = ", ".join(str(part) for part in range(self._parts) if part not in self._ids)
+            missing = ", ".join(str(part) for part in range(self._num_partitions) if part not in self._flower_ids)
             if missing and now - began > MEETING_S:
                 raise ClusterLostError(f"no SuperNode with partition-id {missing} connected within {MEETING_S:.0f} s")
-            if missing and now - said > PATIENCE_S:
-                said = now
+            if missing and now - last_notice > PATIENCE_S:
+                last_notice = now
                 text = f"waiting for SuperNodes with partition-id {missing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting")
             if missing:
@@ -120,21 +120,21 @@ class FlowerGrid(NodeGrid):
                 "a SuperNode has no partition-id, which selects its clients; start it with "
                 f"--node-config 'partition-id=K num-partitions={self.num_nodes}'"
             )
-        self._parts = min(parts or self.num_nodes, self.num_nodes)
-        if part < self._parts:
-            self._ids.setdefault(part, flower_id)  # if two claim the same partition, the first keeps it
+        self._num_partitions = min(parts or self.num_nodes, self.num_nodes)
+        if part < self._num_partitions:
+            self._flower_ids.setdefault(part, flower_id)  # if two claim the same partition, the first keeps it
 
     def _check_inputs(self, part: int, files: Sequence[Sequence[Any]]) -> None:
         """Reject a SuperNode whose input files differ from the server's."""
-        read = [HashedInput(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
-        lines = describe_input_changes(self.inputs, read) if read else []
+        node_inputs = [HashedInput(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
+        lines = describe_input_changes(self.inputs, node_inputs) if node_inputs else []
         if lines:
             where = f"SuperNode with partition-id {part}"
             advice = "on that machine; give it the same files as the server"
             raise InputsChangedError("\n".join(f"{where}: {line} {advice}" for line in lines))
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Queue messages, and forward them as Flower messages."""
+        """Queue a batch of messages, and send those whose SuperNodes are idle."""
         for key, message in batch.items():
             kind = message.metadata.message_type
             self._waiting.append(_Request(key, self.node_of(message), message.content, kind))
@@ -145,98 +145,102 @@ class FlowerGrid(NodeGrid):
 
         Flower would process two concurrently, and keep the state changes of only one.
         """
-        busy = {self._get_partition_id(asked.node) for asked in self._asked.values()}
+        busy = {self._get_partition_id(request.node) for request in self._in_flight.values()}
         waiting, self._waiting = self._waiting, deque()
-        envelopes, sent = [], []
-        for asked in waiting:
-            part = self._get_partition_id(asked.node)
+        messages, sent = [], []
+        for request in waiting:
+            part = self._get_partition_id(request.node)
             if part in busy:
-                self._waiting.append(asked)
+                self._waiting.append(request)
                 continue
             busy.add(part)
-            asked.content[NODE] = ConfigRecord({"index": asked.node})
-            envelopes.append(Message(asked.content, dst_node_id=self._ids[part], message_type=asked.kind))
-            sent.append(asked)
-        if envelopes:
-            self._asked.update(zip(self.link.push_messages(envelopes), sent, strict=True))
+            request.content[NODE] = ConfigRecord({"index": request.node})
+            messages.append(Message(request.content, dst_node_id=self._flower_ids[part], message_type=request.kind))
+            sent.append(request)
+        if messages:
+            self._in_flight.update(zip(self.link.push_messages(messages), sent, strict=True))
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Collect the replies. If a stateless node is lost, its task is sent to a replacement."""
-        wanted, contents = set(message_ids), self._collect()
+        """Wait for the replies and return them by message id. The task of a lost stateless node is sent again."""
+        requested, contents = set(message_ids), self._collect()
         self.host_seconds = {}
         for node, content in contents.values():
             if TIMING in content:
                 self.host_seconds[f"node-{node}"] = float(str(content.config_records.pop(TIMING)["seconds"]))
-        return {key: content for key, (_, content) in contents.items() if key in wanted}
+        return {key: content for key, (_, content) in contents.items() if key in requested}
 
     def _collect(self) -> dict[str, tuple[int, RecordDict]]:
         """Wait for all pending replies, and return them by key in ascending node order."""
-        found: dict[str, tuple[int, RecordDict]] = {}
-        began = looked = said = time.monotonic()
-        while self._asked or self._waiting:
+        replies: dict[str, tuple[int, RecordDict]] = {}
+        began = last_check = last_notice = time.monotonic()
+        while self._in_flight or self._waiting:
             self.check()
             self._send()
-            for reply in self.link.pull_messages(list(self._asked)):
-                asked = self._asked.pop(reply.metadata.reply_to_message_id)
+            for reply in self.link.pull_messages(list(self._in_flight)):
+                request = self._in_flight.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
-                    found[asked.key] = asked.node, reply.content
+                    replies[request.key] = request.node, reply.content
                 elif reply.error.code in LOST:
-                    self._handle_loss(asked, reply.error.reason)
+                    self._handle_loss(request, reply.error.reason)
                 else:
-                    raise ClusterLostError(f"node {asked.node} failed: {reply.error.reason}")
+                    raise ClusterLostError(f"node {request.node} failed: {reply.error.reason}")
             now = time.monotonic()
-            if now - looked > LOOK_S:
-                looked = now
+            if now - last_check > LOOK_S:
+                last_check = now
                 self._check_connections()
-            if now - said > PATIENCE_S:
-                said = now
-                nodes = ", ".join(str(node) for node in sorted({asked.node for asked in self._asked.values()}))
+            if now - last_notice > PATIENCE_S:
+                last_notice = now
+                nodes = ", ".join(str(node) for node in sorted({request.node for request in self._in_flight.values()}))
                 self.notice(f"waiting for node {nodes} for {now - began:.0f} s", kind="waiting")
-            if self._asked:
+            if self._in_flight:
                 time.sleep(PAUSE_S)
-        return dict(sorted(found.items(), key=lambda item: item[1][0]))
+        return dict(sorted(replies.items(), key=lambda item: item[1][0]))
 
     def _check_connections(self) -> None:
         """Check that every node with a pending reply is still connected."""
         connected = set(self.link.get_node_ids())
-        for message_id, asked in list(self._asked.items()):  # iterate over a copy, because entries are removed
-            if self._ids.get(self._get_partition_id(asked.node)) not in connected:
-                del self._asked[message_id]
-                self._handle_loss(asked, "its SuperNode is no longer connected")
+        for message_id, request in list(self._in_flight.items()):  # iterate over a copy, because entries are removed
+            if self._flower_ids.get(self._get_partition_id(request.node)) not in connected:
+                del self._in_flight[message_id]
+                self._handle_loss(request, "its SuperNode is no longer connected")
 
-    def _handle_loss(self, asked: _Request, reason: str | None) -> None:
-        """Handle a lost node: raise HostLostError if it had state, and otherwise retry on a replacement."""
-        part = self._get_partition_id(asked.node)
+    def _handle_loss(self, request: _Request, reason: str | None) -> None:
+        """Send a lost node's task to a replacement SuperNode, or raise HostLostError if the node held client state."""
+        part = self._get_partition_id(request.node)
         self.emptied = True
-        self._ids.pop(part, None)
-        text = f"node {asked.node} was lost: {reason}"
+        self._flower_ids.pop(part, None)
+        text = f"node {request.node} was lost: {reason}"
         if self.stateful:
             raise HostLostError(f"{text}; its clients' stored updates were lost with it")
-        if asked.attempts >= self.attempts:
-            raise ClusterLostError(f"{text}, {asked.attempts} times")
+        if request.attempts >= self.attempts:
+            raise ClusterLostError(f"{text}; this happened {request.attempts} times, so check the SuperNode's log")
         self.notice(f"{text}; its work goes to the next SuperNode with partition-id {part}", kind="retry")
-        asked.attempts += 1
+        request.attempts += 1
         self._wait_for_nodes()
         self.emptied = False  # the node had no state to lose
-        self._waiting.append(asked)
+        self._waiting.append(request)
 
     def replace_lost(self) -> None:
         """Wait for replacements for the lost nodes, and let the other nodes finish their tasks."""
         self._waiting.clear()
-        lost = [key for key, asked in self._asked.items() if self._get_partition_id(asked.node) not in self._ids]
+        lost = [
+            key
+            for key, request in self._in_flight.items()
+            if self._get_partition_id(request.node) not in self._flower_ids
+        ]
         for message_id in lost:
-            del self._asked[message_id]
+            del self._in_flight[message_id]
         self._wait_for_nodes()
         self._collect()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a node method on each given node: `save`, `restore`, or one of `client_app.QUERIES`."""
+        """Call a method (`save`, `restore` or a query) on each node in `arguments`, and return the results by node."""
         self.check_not_emptied(method)
         self._collect()
-        for node, given in arguments.items():
-            if method in ("save", "restore") and given[0] is not None:
-                given = (str(given[0]), *given[1:])
-            content = records.pack_values(method, given)
+        for node, node_arguments in arguments.items():
+            if method in ("save", "restore") and node_arguments[0] is not None:
+                node_arguments = (str(node_arguments[0]), *node_arguments[1:])
+            content = records.pack_values(method, node_arguments)
             self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
         answers = {node: records.unpack_values(content)[0] for node, content in self._collect().values()}
         self.emptied = False

@@ -17,12 +17,12 @@ from fedsim.plugins.errors import PluginError
 
 
 def is_legacy(app: ClientApp) -> bool:
-    """Return whether an app was made with a `client_fn`."""
+    """Return whether a ClientApp uses Flower's older interface, `ClientApp(client_fn)`."""
     return app._call is not None  # Flower distinguishes the two kinds in the same way
 
 
 def to_fit_arguments(content: RecordDict) -> RecordDict:
-    """Convert a message's `arrays` and `config` to the arguments of `fit`."""
+    """Convert a training message's `arrays` and `config` to the arguments of `Client.fit` in Flower's older API."""
     arrays = [array.numpy() for array in content.array_records["arrays"].values()]
     scalars = {name: value for name, value in content.config_records["config"].items() if not isinstance(value, list)}
     return fitins_to_recorddict(FitIns(ndarrays_to_parameters(arrays), scalars), keep_input=False)
@@ -36,17 +36,17 @@ def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, wh
     PluginError : the client reported a failure or returned the wrong number of arrays. The message starts with
         `where`.
     """
-    found = recorddict_to_fitres(content, keep_input=False)
-    if found.status.code is not Code.OK:
-        raise PluginError(f"{where}: the client's `fit` reported a failure: {found.status.message}")
-    arrays = parameters_to_ndarrays(found.parameters)
+    result = recorddict_to_fitres(content, keep_input=False)
+    if result.status.code is not Code.OK:
+        raise PluginError(f"{where}: the client's `fit` reported a failure: {result.status.message}")
+    arrays = parameters_to_ndarrays(result.parameters)
     if len(arrays) != len(names):
-        wanted = f"{len(names)}: {', '.join(names)}"
-        raise PluginError(f"{where}: `fit` returned {len(arrays)} arrays, but the model's state_dict() has {wanted}")
-    numbers = {name: value for name, value in found.metrics.items() if isinstance(value, int | float)}
+        expected = f"{len(names)}: {', '.join(names)}"
+        raise PluginError(f"{where}: `fit` returned {len(arrays)} arrays, but the model's state_dict() has {expected}")
+    numbers = {name: value for name, value in result.metrics.items() if isinstance(value, int | float)}
     return RecordDict(
         {
-            "arrays": ArrayRecord({name: Array(one) for name, one in zip(names, arrays, strict=True)}),
-            "metrics": MetricRecord({**numbers, examples: found.num_examples}),
+            "arrays": ArrayRecord({name: Array(values) for name, values in zip(names, arrays, strict=True)}),
+            "metrics": MetricRecord({**numbers, examples: result.num_examples}),
         }
     )

@@ -1,1 +1,1 @@
-"""The `processes` back end: hosts are worker processes on this machine."""
+"""The `processes` backend, which trains clients in worker processes on this machine."""

@@ -24,7 +24,6 @@ from contextlib import suppress
 from importlib import import_module
 from multiprocessing.connection import Connection
 from pkgutil import resolve_name
-from types import TracebackType
 from typing import NoReturn, Self
 
 from fedsim.core import ClusterLostError
@@ -32,9 +31,9 @@ from fedsim.system.garbage_collection import collect_seldom, long_lived_allocati
 from fedsim.variables import ONE_THREAD
 
 REQUEST = struct.Struct("=128sq")
-"""A function to run in a new worker, or an empty name and the pid of a worker to end."""
+"""A request to the fork server: a function to run in a new worker, or an empty name and the pid of a worker to stop."""
 RESPONSE = struct.Struct("=q")
-"""The pid of the new worker, or the exit code of the one that ended."""
+"""The fork server's response: the pid of the new worker, or the exit code of the stopped worker."""
 ENDING_S = 2.0
 """A worker that is being ended has this long to exit by itself before it is killed."""
 LOADED = "fedsim.backends.processes.worker"
@@ -55,32 +54,32 @@ class ForkServer:
     """
 
     def __init__(self, *preload: str, detached: bool = True) -> None:
-        here, there = socket.socketpair()
+        driver_end, child_end = socket.socketpair()
         self._process = subprocess.Popen(
-            _build_command(f"_serve({there.fileno()}, {[LOADED, *preload]!r})"),
+            _build_command(f"_serve({child_end.fileno()}, {[LOADED, *preload]!r})"),
             stdin=subprocess.DEVNULL,
-            pass_fds=[there.fileno()],
+            pass_fds=[child_end.fileno()],
             start_new_session=detached,
             env=os.environ | ONE_THREAD,  # a thread in the server would be missing in its workers
         )
-        there.close()  # otherwise the socket would stay open after the server has ended
-        self._socket = here
+        child_end.close()  # otherwise the socket would stay open after the server has ended
+        self._socket = driver_end
         self._lock = threading.Lock()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     @property
     def pid(self) -> int:
-        """The process id of the server."""
+        """The process id of the fork server."""
         return self._process.pid
 
     @property
     def alive(self) -> bool:
-        """Whether the server is running."""
+        """Whether the fork server's process is still running."""
         return self._process.poll() is None
 
     def fork(self, target: str = HOST) -> tuple[int, Connection, int]:
@@ -95,17 +94,17 @@ class ForkServer:
         ------
         ClusterLostError : the server has ended.
         """
-        here, there = socket.socketpair()
-        heartbeat, beating = socket.socketpair()
+        driver_end, child_end = socket.socketpair()
+        heartbeat, worker_heartbeat = socket.socketpair()
         # Nobody reads heartbeats while the driver is busy, and a full buffer must not stop the worker.
         heartbeat.setblocking(False)
-        beating.setblocking(False)
-        with here, there, heartbeat, beating:
-            pid = self._send_request(target, 0, [there.fileno(), beating.fileno()])
-            return pid, Connection(here.detach()), heartbeat.detach()
+        worker_heartbeat.setblocking(False)
+        with driver_end, child_end, heartbeat, worker_heartbeat:
+            pid = self._send_request(target, 0, [child_end.fileno(), worker_heartbeat.fileno()])
+            return pid, Connection(driver_end.detach()), heartbeat.detach()
 
     def stop_worker(self, pid: int) -> int:
-        """Make sure that a worker has ended. Return its exit code, or minus the signal that ended it."""
+        """Wait briefly for a worker process to exit, then kill it. Return its exit code, or minus the signal number."""
         try:
             return self._send_request("", pid)
         except ClusterLostError:  # hosts are killed when the server ends
@@ -123,20 +122,23 @@ class ForkServer:
         return int(RESPONSE.unpack(response)[0])
 
     def close(self) -> None:
-        """End the server, also in the middle of its imports. Its hosts end with it."""
+        """Kill the fork server, even in the middle of its imports.
+
+        The worker processes that train clients end with it.
+        """
         self._socket.close()
         self._process.kill()
         self._process.wait()
 
 
 def _build_command(call: str) -> list[str]:
-    """Return the command line that makes a call in this module, with the module search path of this process."""
+    """Return the command line for a new Python process that runs `call` in this module, with the same `sys.path`."""
     path = [str(entry) for entry in sys.path]
     return [sys.executable, "-c", f"import sys; sys.path[:] = {path!r}; import {__name__} as server; server.{call}"]
 
 
 def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
-    """Start and end workers until the driver closes the control socket."""
+    """Run the fork server's main loop: start and stop workers on request, until the control socket is closed."""
     collect_seldom()
     control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)
@@ -150,11 +152,11 @@ def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
                 break
             padded, pid = REQUEST.unpack(request)
             target = padded.rstrip(b"\0").decode()
-            control.sendall(RESPONSE.pack(_start(target, files, control) if target else _stop_worker(pid)))
+            control.sendall(RESPONSE.pack(_start_worker(target, files, control) if target else _stop_worker(pid)))
     os._exit(0)
 
 
-def _start(target: str, files: Sequence[int], control: socket.socket) -> int:
+def _start_worker(target: str, files: Sequence[int], control: socket.socket) -> int:
     """Start a worker on the given connection and heartbeat socket, and return its pid."""
     if hasattr(os, "fork"):
         pid = os.fork()
@@ -191,12 +193,12 @@ def _run_worker(target: str, files: Sequence[int]) -> NoReturn:
 
 
 def _stop_worker(pid: int) -> int:
-    """Wait briefly for a worker to exit, then kill it. Return its exit code, or minus its signal."""
+    """Wait briefly for a worker process to exit, then kill it. Return its exit code, or minus the signal number."""
     deadline = time.monotonic() + ENDING_S
     try:
         while True:
-            found, status = os.waitpid(pid, os.WNOHANG)
-            if found:
+            exited, status = os.waitpid(pid, os.WNOHANG)
+            if exited:
                 return os.waitstatus_to_exitcode(status)
             if time.monotonic() > deadline:
                 os.kill(pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The grid for the `processes` engine: long-lived hosts on this machine, started by a fork server, without Ray."""
+"""The `processes` engine: train clients in long-lived worker processes on this machine, without Ray."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from fedsim.backends.processes.worker import Worker
 
 
 class ProcessGrid(HostedGrid):
-    """Runs nodes in worker processes on this machine, and replaces workers that are lost.
+    """Trains clients in worker processes on this machine, and replaces workers that die or freeze.
 
-    Tasks and replies are pickled directly, so hosts load Flower only for the messages of its built-in strategies.
-    If `cost` is given, a host may take over single clients from another host's nodes; see `work_stealing`.
+    Tasks and replies are pickled directly, so workers load Flower only for the messages of its built-in strategies.
+    If `cost` is given, an idle worker may take over single clients from a busy one; see `work_stealing`.
     """
 
     kind = "processes"
@@ -45,7 +45,7 @@ class ProcessGrid(HostedGrid):
         self.hosts = ProcessHosts(self.worker_type, plan, data, self.held_by, fork_server, self.notice)
 
     def send_work(self, work: Work) -> SentWork:
-        """Send a round's work to the hosts. Tasks are sent directly, without Flower messages."""
+        """Send a round's training tasks to the worker processes, without wrapping them in Flower messages."""
         if not isinstance(work, Mapping):
             return super().send_work(work)
         host_of = self.assign_work(work.items())
@@ -58,37 +58,40 @@ class ProcessGrid(HostedGrid):
         return SentWork([*sent], work)
 
     def collect(self, sent: SentWork) -> CollectedReplies:
-        """Wait for the replies to the work that was sent, and return them with the hosts' timings."""
+        """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
         if sent.tasks is None:
             return super().collect(sent)
         replies: Any = self.gather(sent.ids).values()  # Tasks are answered with `Reply` objects.
         return CollectedReplies(merge_replies(replies), self.host_seconds)
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
-        """Build one job for each host, with its calls in node order."""
+        """Build one job for each worker process, with its tasks or messages in node order."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
             yield NodeJob(host, round, keys, [contents[key] for key in keys])
 
     def send_all(self, jobs: Sequence[NodeJob]) -> None:
-        """Serialize all calls of a round together, so that shared arrays are written to shared memory only once."""
+        """Send a round's jobs.
+
+        They are serialized together, so that the model is written to shared memory only once.
+        """
         for job, packed in zip(
             jobs, self.hosts.packer.write([self._build_arguments(job) for job in jobs]), strict=True
         ):
             job.reference = self.hosts.send(job.host, "handle_all", packed)
 
     def send(self, job: NodeJob) -> Any:
-        """Send one job again, for a retry."""
+        """Send one job to its worker process again after a failure, and return a reference to wait on."""
         return self.hosts.call(job.host, "handle_all", *self._build_arguments(job))
 
     def _build_arguments(self, job: NodeJob) -> tuple[Any, ...]:
-        return [(node, _decode_if_task(asked)) for node, asked in job.calls], self.published
+        return [(node, _decode_if_task(request)) for node, request in job.calls], self.published
 
     def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
         return self.hosts.call(job.host, "train_single_client", call[0], _decode_if_task(call[1]), client)
 
 
-def _decode_if_task(asked: Any) -> Any:
-    """Decode a task that arrives as Flower records, as from a rule with several models. Leave other messages as is."""
-    return records.decode_task(asked) if isinstance(asked, RecordDict) and records.is_task(asked) else asked
+def _decode_if_task(request: Any) -> Any:
+    """Return a `Task` if the request is a task encoded as Flower records. Return any other request unchanged."""
+    return records.decode_task(request) if isinstance(request, RecordDict) and records.is_task(request) else request

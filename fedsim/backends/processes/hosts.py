@@ -1,4 +1,4 @@
-"""Start and monitor the worker processes that serve as a run's hosts, and replace the ones that are lost."""
+"""Start and monitor the worker processes (hosts) that train clients, and replace those that die or freeze."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ on a busy machine or a network file system."""
 
 @dataclass
 class HostProcess:
-    """The driver's handle on one host process: its pid, connection, heartbeat pipe and received answers.
+    """The main process's handle on one worker process: its pid, connection, heartbeat socket and received results.
 
-    An answer is kept until the host's next call, because recovery from a lost host waits again for all earlier calls.
+    A result is kept until the worker's next call, because recovery from a lost worker waits again for all earlier
+    calls.
     """
 
     process: int
@@ -48,16 +49,19 @@ class HostProcess:
     ready: bool = False
     silence: SilenceTimer = field(default_factory=SilenceTimer)
 
-    def receive_answer(self, patience_s: float) -> None:
-        """Wait up to `patience_s` for an answer. Raise EOFError or OSError if the process has ended."""
-        if self.connection.poll(patience_s):
+    def receive_answer(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for the result of a call and store it.
+
+        Raise EOFError or OSError if the worker has ended.
+        """
+        if self.connection.poll(timeout_s):
             # Defer signals: after a partial read the connection would be unusable, and no checkpoint could be saved.
             with get_stop_signals().deferring():
                 number, succeeded, answer = pickle.loads(self.connection.recv_bytes())
                 self.answers[number] = succeeded, answer
 
     def seconds_since_heartbeat(self) -> float:
-        """Return for how many seconds the host has sent no heartbeat."""
+        """Return the seconds since the worker process last sent a heartbeat."""
         heartbeat = False
         with suppress(BlockingIOError):
             # Drain the pipe. b"" means that the host has ended, which its connection reports.
@@ -76,7 +80,7 @@ class HostProcess:
 
 
 class ProcessHosts:
-    """Starts, calls and replaces the worker processes of one run. This implements `HostBackend`.
+    """Starts, calls and replaces the worker processes (hosts) of one run. This class implements `HostBackend`.
 
     Parameters
     ----------
@@ -101,10 +105,10 @@ class ProcessHosts:
         self.limit_s: float | None = None
         self.packer, self.reader = Packer(), SharedMemoryReader()
         self._fork_server = fork_server
-        self._own: ForkServer | None = None
-        self._numbers = count(1)
+        self._own_fork_server: ForkServer | None = None
+        self._call_numbers = count(1)
         # This counts the whole machine, so only a later increase can concern our hosts.
-        self._killed_for_memory = count_oom_kills()
+        self._oom_kills = count_oom_kills()
         # A separate segment, which rounds do not overwrite, because a replacement host reads the data again.
         self._start_packer = Packer()
         # cloudpickle can serialize classes that are defined in the user's script.
@@ -116,49 +120,52 @@ class ProcessHosts:
             self.training = self._await_ready(host)
 
     def name(self, host: int) -> str:
-        """Return a host's name for log messages."""
+        """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""
         return host_name(host, self.nodes_of[host])
 
     def call(self, host: int, method: str, *arguments: Any) -> int:
-        """Start a call; return its number."""
+        """Start a method call in a worker process, and return the call's number to pass to `wait`."""
         return self.send(host, method, self.packer.pack_without_writing(arguments))
 
     def send(self, host: int, method: str, packed: PackedValue) -> int:
-        """Start a call with arguments that are already serialized; return its number."""
-        number, place = next(self._numbers), self.places[host]
+        """Start a call to a worker process with arguments that are already serialized. Return the call's number."""
+        number, handle = next(self._call_numbers), self.places[host]
         with get_stop_signals().deferring(), suppress(OSError):  # A host that has ended is detected in `wait`.
-            while place.taken:
-                del place.answers[place.taken.pop()]
-            place.connection.send_bytes(pickle.dumps((number, method, packed)))
+            while handle.taken:
+                del handle.answers[handle.taken.pop()]
+            handle.connection.send_bytes(pickle.dumps((number, method, packed)))
         return number
 
     def wait(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for a call's result, which is valid until the host's next call. Raise LostError if the host is lost."""
+        """Wait for the result of a call to a worker process. Raise LostError if the worker dies, freezes or times out.
+
+        The result's arrays lie in shared memory, and the worker's next call overwrites them.
+        """
         return self._unpack_answer(self._await_answer(reference, host, doing, limit_s), host, copy=False)
 
     def _await_answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
-        place = self.places[host]
-        began = said = time.monotonic()
-        while reference not in place.answers:
+        handle = self.places[host]
+        began = last_notice = time.monotonic()
+        while reference not in handle.answers:
             try:
-                place.receive_answer(1.0)
+                handle.receive_answer(1.0)
             except (EOFError, OSError) as error:
                 raise self._diagnose_loss(host) from error
             now = time.monotonic()
-            if now - said > PATIENCE_S:
-                said = now
+            if now - last_notice > PATIENCE_S:
+                last_notice = now
                 text = f"waiting for {self.name(host)} to {doing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting", host=f"host-{host}")
             limit = min(value for value in (limit_s, self.limit_s, float("inf")) if value is not None)
-            if reference in place.answers:  # An answer that has arrived counts, even if it is late.
+            if reference in handle.answers:  # An answer that has arrived counts, even if it is late.
                 break
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            hung_s = hosted_grid.HUNG_S if place.ready else START_S
-            if place.seconds_since_heartbeat() > hung_s:
+            hung_s = hosted_grid.HUNG_S if handle.ready else START_S
+            if handle.seconds_since_heartbeat() > hung_s:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hung_s:g} s")
-        place.taken.add(reference)
-        return place.answers[reference]
+        handle.taken.add(reference)
+        return handle.answers[reference]
 
     def _unpack_answer(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         succeeded, content = answer
@@ -168,50 +175,49 @@ class ProcessHosts:
             raise ClusterLostError(f"{self.name(host)} failed: {content}")
         try:
             return content.read(self.reader, copy=copy)
-        except (OSError, ValueError) as gone:
-            raise LostError("host-lost", f"{self.name(host)} was lost before its reply was read ({gone})") from gone
+        except (OSError, ValueError) as error:
+            raise LostError("host-lost", f"{self.name(host)} was lost before its reply was read ({error})") from error
 
     def wait_and_copy(self, reference: int, host: int, doing: str) -> Any:
-        """Wait for a call's result, and return a copy that stays valid after the host's next call."""
+        """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
         return self._unpack_answer(self._await_answer(reference, host, doing), host, copy=True)
 
     def replace(self, host: int) -> None:
-        """Kill a host if it is still running, and start a new one with empty state."""
-        with (
-            get_stop_signals().deferring()
-        ):  # Defer signals, so that the new process is recorded and can be ended later.
+        """Kill a worker process if it is still running, and start a new one without client state."""
+        # Defer signals, so that the new process is recorded and can be stopped later.
+        with get_stop_signals().deferring():
             self._stop_host(host)
             self.places[host] = self._fork(host)
         self._await_ready(host)
 
     def close(self) -> None:
-        """End all hosts."""
+        """Stop all worker processes and release their shared memory."""
         for host in range(len(self.places)):
             self._stop_host(host)
         self.places = []
         self.packer.close()
         self._start_packer.close()
-        if self._own is not None:  # A fork server that was passed in is closed by its creator.
-            self._own.close()
+        if self._own_fork_server is not None:  # A fork server that was passed in is closed by its creator.
+            self._own_fork_server.close()
 
     def _fork(self, host: int) -> HostProcess:
         if not self._fork_server.alive:  # The fork server was killed, and its hosts with it.
-            self._fork_server = self._own = ForkServer()
-        place = HostProcess(*self._fork_server.fork())
+            self._fork_server = self._own_fork_server = ForkServer()
+        handle = HostProcess(*self._fork_server.fork())
         packed = self.packer.pack_without_writing(
             (self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None)
         )
         # Regular calls are numbered from 1, so these numbers are free.
-        for number, method, given in (
+        for number, method, arguments in (
             (0, "open", packed),
             (-1, "report_startup", self.packer.pack_without_writing(())),
         ):
             with suppress(OSError):
-                place.connection.send_bytes(pickle.dumps((number, method, given)))
-        return place
+                handle.connection.send_bytes(pickle.dumps((number, method, arguments)))
+        return handle
 
     def _await_ready(self, host: int) -> str:
-        """Wait for a host to start.
+        """Wait for a worker process to start, and return the description of its training method.
 
         Raises
         ------
@@ -229,19 +235,19 @@ class ProcessHosts:
         return str(description)
 
     def _stop_host(self, host: int) -> None:
-        place = self.places[host]
-        self.reader.unmap_segment(place.process)
-        place.close()
-        self._fork_server.stop_worker(place.process)  # The fork server must reap the process, or it stays a zombie.
+        handle = self.places[host]
+        self.reader.unmap_segment(handle.process)
+        handle.close()
+        self._fork_server.stop_worker(handle.process)  # The fork server must reap the process, or it stays a zombie.
 
     def _diagnose_loss(self, host: int) -> LostError:
-        """Find out why a host ended, and return the matching error."""
+        """Return the error for a dead worker process, with the cause: out of memory, a signal or an exit code."""
         code = self._fork_server.stop_worker(self.places[host].process)
         kills = count_oom_kills()
         # Require both signs: another process may have run out of memory, and a user may have killed the host.
-        if kills > self._killed_for_memory and code == -signal.SIGKILL:
-            self._killed_for_memory = kills
+        if kills > self._oom_kills and code == -signal.SIGKILL:
+            self._oom_kills = kills
             text = f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}"
             return LostError("out-of-memory", text)
-        how = f"ended by {signal.Signals(-code).name}" if code < 0 else f"it exited with code {code}"
-        return LostError("host-lost", f"{self.name(host)} was lost ({how})")
+        cause = f"ended by {signal.Signals(-code).name}" if code < 0 else f"it exited with code {code}"
+        return LostError("host-lost", f"{self.name(host)} was lost ({cause})")

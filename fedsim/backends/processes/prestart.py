@@ -1,4 +1,7 @@
-"""Start the fork server early, so that it imports PyTorch while the driver does. This module must not import torch."""
+"""Start the fork server for worker processes early, so that it imports PyTorch at the same time as the main process.
+
+This module must not import PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,8 @@ from fedsim.scenario import Processes, Scenario
 
 
 def prestart_fork_server(scenario: Scenario) -> AbstractContextManager[fork_server.ForkServer | None]:
-    """Start the fork server without waiting for it, if the scenario's engine is `processes`."""
+    """Start the fork server that creates worker processes, without waiting for it, if the engine is `processes`."""
     if not isinstance(scenario.engine, Processes):  # `auto` chooses its engine later, once the data is loaded.
         return nullcontext()
-    return (
-        fork_server.ForkServer(fork_server.GOSSIP)
-        if isinstance(scenario.strategy, PeerRule)
-        else fork_server.ForkServer()
-    )
+    preload = [fork_server.GOSSIP] if isinstance(scenario.strategy, PeerRule) else []
+    return fork_server.ForkServer(*preload)

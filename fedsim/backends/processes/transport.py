@@ -27,7 +27,7 @@ Place = tuple[int, int]
 
 @dataclass(frozen=True)
 class PackedValue:
-    """A pickled value and its arrays in order. Each array is either bytes or a location in shared memory."""
+    """A pickled value with its arrays stored separately, each either as bytes or as a location in shared memory."""
 
     body: bytes
     arrays: tuple[SharedArrayRef | bytes, ...]
@@ -39,12 +39,12 @@ class PackedValue:
         ------
         OSError, ValueError : the sender has ended, so its memory cannot be read.
         """
-        buffers: list[Any] = [one if isinstance(one, bytes) else reader.read(one) for one in self.arrays]
-        return pickle.loads(self.body, buffers=[bytes(one) for one in buffers] if copy else buffers)
+        buffers: list[Any] = [buffer if isinstance(buffer, bytes) else reader.read(buffer) for buffer in self.arrays]
+        return pickle.loads(self.body, buffers=[bytes(buffer) for buffer in buffers] if copy else buffers)
 
 
 class Packer:
-    """Serializes values. The large arrays of all values in one `write` share one shared memory segment.
+    """Pickles values for another process, and writes their large arrays to one segment of shared memory.
 
     >>> packer, reader = Packer(), SharedMemoryReader()
     >>> same = np.arange(10_000.0)
@@ -60,29 +60,36 @@ class Packer:
 
     def __init__(self) -> None:
         self._shared = SharedMemory() if has_shared_memory() else None
-        self._posted: dict[Place, SharedArrayRef] = {}
-        self._held: list[Bytes] = []
+        self._shared_refs: dict[Place, SharedArrayRef] = {}
+        self._live_arrays: list[Bytes] = []
 
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PackedValue]:
-        """Serialize values. This overwrites the shared memory, so the results of an earlier `write` become invalid."""
-        taken = [_pickle_with_buffers(value, dumps) for value in values]
-        large = {_locate_array(one): one for _, arrays in taken for one in arrays if one.nbytes > INLINE_BYTES}
+        """Pickle values and write their large arrays to shared memory.
+
+        The results of an earlier `write` become invalid.
+        """
+        pickled = [_pickle_with_buffers(value, dumps) for value in values]
+        large = {
+            _locate_array(buffer): buffer for _, arrays in pickled for buffer in arrays if buffer.nbytes > INLINE_BYTES
+        }
         # Keep the arrays alive, so that their addresses are not reused.
-        self._posted, self._held = {}, list(large.values())
+        self._shared_refs, self._live_arrays = {}, list(large.values())
         if large and self._shared is not None:
-            self._posted = dict(zip(large, self._shared.write(self._held), strict=True))
-        return [self._build_packed_value(body, arrays) for body, arrays in taken]
+            self._shared_refs = dict(zip(large, self._shared.write(self._live_arrays), strict=True))
+        return [self._build_packed_value(body, arrays) for body, arrays in pickled]
 
     def pack_without_writing(self, value: Any) -> PackedValue:
         """Serialize one more value without writing to shared memory. Arrays that are already there are referenced."""
         return self._build_packed_value(*_pickle_with_buffers(value, pickle.dumps))
 
     def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PackedValue:
-        return PackedValue(body, tuple(self._posted.get(_locate_array(one)) or one.tobytes() for one in arrays))
+        return PackedValue(
+            body, tuple(self._shared_refs.get(_locate_array(buffer)) or buffer.tobytes() for buffer in arrays)
+        )
 
     def close(self) -> None:
         """Release the shared memory."""
-        self._posted, self._held = {}, []
+        self._shared_refs, self._live_arrays = {}, []
         if self._shared is not None:
             self._shared.close()
 
@@ -90,7 +97,7 @@ class Packer:
 def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes, list[Bytes]]:
     buffers: list[pickle.PickleBuffer] = []
     body = dumps(value, protocol=5, buffer_callback=buffers.append)
-    return body, [np.frombuffer(one.raw(), np.uint8) for one in buffers]
+    return body, [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
 
 
 def _locate_array(array: Bytes) -> Place:

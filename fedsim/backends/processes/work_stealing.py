@@ -1,9 +1,9 @@
-"""Balance the load by moving the last clients of a node to an idle host, with bitwise identical results.
+"""Balance the load by moving clients from a busy worker process (host) to an idle one, with bitwise identical results.
 
-Assigning whole nodes splits a small cohort unevenly: with two hosts, ten clients split six to four or worse in three
-rounds out of four. If clients train one at a time and store nothing, a node's sum is ((t_1 + t_2) + t_3) + ..., with
-one term per client. The last clients can then run as separate tasks on any host. Each reply is one term, and the driver
-adds the terms in the node's order.
+Clients are normally assigned to hosts in fixed groups (nodes). That splits a small cohort unevenly: with two hosts, ten
+clients split six to four or worse in three rounds out of four. If clients train one at a time and store nothing, a
+node's sum is ((t_1 + t_2) + t_3) + ..., with one term per client. The last clients can then run as separate tasks on
+any host. Each reply is one term, and the main process adds the terms in the node's order.
 """
 
 from __future__ import annotations
@@ -31,62 +31,70 @@ MAX_STOLEN = 4
 
 
 def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: Cost) -> list[Piece]:
-    """Move clients from the busiest host to the least busy one for as long as this shortens the round.
+    """Move clients from the busiest worker process (host) to the least busy one as long as this shortens the round.
 
-    The pieces are returned in node order, and within a node in the order of its clients.
+    Return (host, node, task) triples in node order, and within a node in the order of its clients.
 
     >>> tasks = {node: Task(1, np.zeros(1), np.array(ids), {}) for node, ids in {0: [0, 2, 4, 6, 8], 1: [1]}.items()}
     >>> pieces = balance_load(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))
     >>> [(host, task.clients.tolist()) for host, _, task in pieces]
     [(0, [0, 2, 4]), (1, [6]), (1, [8]), (1, [1])]
     """
-    kept = {node: cost(task.clients).tolist() for node, task in tasks.items()}
-    given: dict[int, list[int]] = {node: [] for node in tasks}
-    load = [sum(sum(kept[node]) for node in tasks if host_of[node] == host) for host in range(hosts)]
-    loose = [node for node, task in tasks.items() if task.everyone is None]  # A sum over all memories cannot be split.
+    client_costs = {node: cost(task.clients).tolist() for node, task in tasks.items()}
+    helpers: dict[int, list[int]] = {node: [] for node in tasks}
+    load = [sum(sum(client_costs[node]) for node in tasks if host_of[node] == host) for host in range(hosts)]
+    splittable = [
+        node for node, task in tasks.items() if task.everyone is None
+    ]  # A sum over all memories cannot be split.
     quota = [MAX_STOLEN] * hosts
     while any(quota):
         busy = max(range(hosts), key=load.__getitem__)
         idle = min((host for host in range(hosts) if quota[host]), key=load.__getitem__)
-        last = {node: kept[node][-1] for node in loose if host_of[node] == busy and len(kept[node]) > 1}
-        worth = [
+        last = {
+            node: client_costs[node][-1] for node in splittable if host_of[node] == busy and len(client_costs[node]) > 1
+        }
+        candidates = [
             node for node, examples in last.items() if REPLY_COST < examples < load[busy] - load[idle] - REPLY_COST
         ]
-        if not worth:
+        if not candidates:
             break
-        node = max(worth, key=last.__getitem__)
-        load[busy] -= kept[node].pop()
+        node = max(candidates, key=last.__getitem__)
+        load[busy] -= client_costs[node].pop()
         load[idle] += last[node] + REPLY_COST
         quota[idle] -= 1
-        given[node].insert(0, idle)
+        helpers[node].insert(0, idle)
     pieces = []
     for node, task in tasks.items():
-        count = len(kept[node])
-        pieces.append((host_of[node], node, _select_task_clients(task, np.arange(count)) if given[node] else task))
+        count = len(client_costs[node])
+        pieces.append((host_of[node], node, _select_task_clients(task, np.arange(count)) if helpers[node] else task))
         pieces += [
-            (host, node, _select_task_clients(task, np.array([place]))) for place, host in enumerate(given[node], count)
+            (host, node, _select_task_clients(task, np.array([position])))
+            for position, host in enumerate(helpers[node], count)
         ]
     return pieces
 
 
-def _select_task_clients(task: Task, places: Ids) -> Task:
-    """Return the part of a task for the clients at these indices."""
-    sums = {name: one.at(places) for name, one in task.sums.items()}
-    return replace(task, clients=task.clients[places], sums=sums, order=task.order.at(places))
+def _select_task_clients(task: Task, positions: Ids) -> Task:
+    """Return a copy of a training task that has only the clients at the given positions."""
+    sums = {name: request.at(positions) for name, request in task.sums.items()}
+    return replace(task, clients=task.clients[positions], sums=sums, order=task.order.at(positions))
 
 
 def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
-    """Combine the replies to the pieces, given in order, into one reply per node."""
-    found = []
-    for _, (whole, *rest) in groupby(replies, lambda reply: reply.node):
+    """Combine the replies to tasks that were split for load balancing into one reply per node.
+
+    They must be in order.
+    """
+    merged = []
+    for _, (combined, *rest) in groupby(replies, lambda reply: reply.node):
         for piece in rest:
-            whole = replace(
-                whole,
-                clients=np.concatenate([whole.clients, piece.clients]),
-                sums={name: join(total, piece.sums[name]) for name, total in whole.sums.items()},
-                statistics=add(whole.statistics, piece.statistics),
-                failures=whole.failures + piece.failures,
-                seconds=add(whole.seconds, piece.seconds),
+            combined = replace(
+                combined,
+                clients=np.concatenate([combined.clients, piece.clients]),
+                sums={name: join(total, piece.sums[name]) for name, total in combined.sums.items()},
+                statistics=add(combined.statistics, piece.statistics),
+                failures=combined.failures + piece.failures,
+                seconds=add(combined.seconds, piece.seconds),
             )
-        found.append(whole)
-    return found
+        merged.append(combined)
+    return merged

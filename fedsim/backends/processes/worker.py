@@ -1,7 +1,7 @@
-"""The main loop of a host process: it answers the driver's calls in order and sends heartbeats.
+"""The main loop of a worker process (host): it answers the main process's calls in order and sends heartbeats.
 
-A host never outlives the driver. It exits when its connection closes, and it is killed when the fork server ends,
-which happens as soon as the driver is gone.
+A worker never outlives the main process (the driver). It exits when its connection closes, and it is killed when the
+fork server ends, which happens as soon as the driver is gone.
 """
 
 from __future__ import annotations
@@ -17,15 +17,19 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedsim.backends.heartbeat import HEARTBEAT_S
+from fedsim.backends.host import Host, HostPlan
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.processes.transport import PackedValue, Packer
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.clients import gpu
-from fedsim.core import FedsimError
+from fedsim.core import ClientData, FedsimError
 from fedsim.core.errors import HostLostError
+
+if TYPE_CHECKING:
+    from fedsim.backends.gossip_host import PeerHost
 
 PR_SET_PDEATHSIG = 1
 KEPT_PHASES = 2
@@ -33,55 +37,57 @@ KEPT_PHASES = 2
 
 
 class Worker:
-    """The object in a host process whose public methods the driver calls."""
+    """The object in a worker process whose public methods the main process calls by name."""
 
-    host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
+    host_type: ClassVar[Callable[..., Host | PeerHost]] = staticmethod(create_host)
 
-    def __init__(self, plan: Any, data: Any, nodes: Sequence[int]) -> None:
+    def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
         self.host = self.host_type(plan, data, nodes)
         self._published: deque[Packer] = deque()
 
     def report_startup(self) -> str:
-        """Describe this host's training kernel."""
-        training: str = self.host.trainer.describe()
-        return training
+        """Confirm that the worker has started, by returning the description of its training method."""
+        return self.host.trainer.describe()
 
     def get_gpu_name(self) -> str:
-        """Return the model name of this host's GPU."""
+        """Return the model name of the GPU that this worker process uses."""
         return gpu.get_gpu_name()
 
     def handle_all(
         self, calls: Sequence[Any], published: Sequence[PackedValue]
     ) -> tuple[list[Any], float, list[PackedValue]]:
-        """Handle a round's calls. Models for other hosts stay in shared memory; the driver gets only their location."""
+        """Run a round's tasks, and return the replies, the seconds taken, and the location of any published models.
+
+        In gossip, the models for other workers stay in shared memory, so they never pass through the main process.
+        """
         try:
             # A new reader for each phase, because the next publications lie in other memory.
             received = [packed.read(SharedMemoryReader()) for packed in published]
-        except (OSError, ValueError) as gone:
-            raise HostLostError(f"cannot read the models of another host, which was lost ({gone})") from gone
-        replies, seconds, offers = self.host.handle_all(calls, received)
-        if not offers:
+        except (OSError, ValueError) as error:
+            raise HostLostError(f"cannot read the models of another host, which was lost ({error})") from error
+        replies, seconds, publications = self.host.handle_all(calls, received)
+        if not publications:
             return replies, seconds, []
         self._published.append(Packer())
         while len(self._published) > KEPT_PHASES:
             self._published.popleft().close()
-        return replies, seconds, list(self._published[-1].write([offers]))
+        return replies, seconds, list(self._published[-1].write([publications]))
 
     def train_single_client(self, node: int, content: Any, client: int) -> None:
-        """Train one client of a task as a trial, to find out whether it crashes the host."""
+        """Train one client of a task as a trial, to find out whether it crashes this worker process."""
+        assert isinstance(self.host, Host), "only training with a server sends tasks"
         self.host.train_single_client(node, content, client)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of this host's nodes."""
-        found: dict[int, Any] = self.host.call_nodes(method, arguments)
-        return found
+        """Call `method` on each of this worker's nodes that is a key of `arguments`, and return the results by node."""
+        return self.host.call_nodes(method, arguments)
 
 
-def serve(connection: Connection, pulse: int) -> None:
-    """Answer calls until the driver ends the connection."""
+def serve(connection: Connection, heartbeat_fd: int) -> None:
+    """Run a worker process: execute the calls that arrive on `connection` until the main process closes it."""
     _end_with_parent()
     # A separate thread sends the heartbeats, so that a long round does not look like a frozen host.
-    threading.Thread(target=_send_heartbeats, args=(pulse,), daemon=True).start()
+    threading.Thread(target=_send_heartbeats, args=(heartbeat_fd,), daemon=True).start()
     packer, reader = Packer(), SharedMemoryReader()
     worker: Any = None
     while True:
@@ -90,16 +96,16 @@ def serve(connection: Connection, pulse: int) -> None:
         except (EOFError, OSError):
             return
         try:
-            given = packed.read(reader)  # Read-only views of the driver's memory, valid until its next call.
+            arguments = packed.read(reader)  # Read-only views of the driver's memory, valid until its next call.
             if method == "open":
-                start, nodes, own_gpu = given
+                start, nodes, own_gpu = arguments
                 if own_gpu is not None:  # CUDA reads this when it initializes, which the fork server never does
                     os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
                 # A separate reader keeps the data mapped for the whole run.
-                kind, plan, data = start.read(SharedMemoryReader())
-                worker, answer = kind(plan, data, nodes), None
+                worker_class, plan, data = start.read(SharedMemoryReader())
+                worker, answer = worker_class(plan, data, nodes), None
             else:
-                answer = getattr(worker, method)(*given)
+                answer = getattr(worker, method)(*arguments)
             (reply,) = packer.write([answer])  # This overwrites the previous reply, which the driver no longer needs.
             message = pickle.dumps((number, True, reply))
         # Includes SystemExit from user code, because the driver is waiting for an answer.
@@ -119,11 +125,11 @@ def _make_error_picklable(error: BaseException) -> Any:
     return f"{error!r}\n{''.join(traceback.format_exception(error)[-3:])}"
 
 
-def _send_heartbeats(pulse: int) -> None:
-    """Send heartbeats forever. They stop if the process freezes."""
+def _send_heartbeats(heartbeat_fd: int) -> None:
+    """Write a heartbeat to the main process at regular intervals. The heartbeats stop if this process freezes."""
     while True:
         try:
-            os.write(pulse, b".")
+            os.write(heartbeat_fd, b".")
         except BlockingIOError:
             pass  # The pipe is full because the driver is busy; it already holds enough heartbeats.
         except OSError:  # the driver is gone

@@ -1,1 +1,1 @@
-"""The Ray back end: sessions, host actors, autoscaling and the transport of models."""
+"""The Ray backend, which trains clients in Ray actors on this machine or on a cluster."""

@@ -1,6 +1,6 @@
 """Request machines from Ray's autoscaler, and find out whether it is still adding any.
 
-The request consists of one placement group per host. `ray.autoscaler.sdk.request_resources` is not used because a
+The request consists of one placement group per actor. `ray.autoscaler.sdk.request_resources` is not used because a
 cluster has only one such request: two runs would overwrite each other's, and a killed driver would leave machines
 running indefinitely. Ray removes a placement group when its driver ends, however it ends.
 """
@@ -22,11 +22,14 @@ IDLE_UPDATES = 2
 """The cluster has stopped growing after this many consecutive updates without a launch. One is not enough, because
 the autoscaler may have computed the first one before it saw the request."""
 UNMANAGED = re.compile(r"node_[0-9a-f]+")
-"""The node type under which autoscaler version 1 lists a machine that was started by hand."""
+"""The node type under which autoscaler version 1 lists a machine that was started manually."""
 
 
 class AutoscalerStatus(NamedTuple):
-    """One status report. `version` changes with every update; `launching` is true while machines are on their way."""
+    """A status report of Ray's autoscaler.
+
+    `version` changes with every update; `launching` means machines are starting.
+    """
 
     version: float
     launching: bool
@@ -82,7 +85,7 @@ def _read_v2_status(reply: Any) -> AutoscalerStatus | None:
 
 
 class ClusterGrowthMonitor:
-    """Follows the autoscaler's status after a request, to tell when the cluster has stopped growing."""
+    """Follows the status of Ray's autoscaler after a request for machines, to detect when it stops adding them."""
 
     def __init__(self) -> None:
         self._last = read_autoscaler_status()
@@ -90,7 +93,7 @@ class ClusterGrowthMonitor:
         self._idle_updates = 0
 
     def has_finished(self) -> bool:
-        """Return whether no further machine is expected. Call this repeatedly, at least once per update."""
+        """Return whether the autoscaler has stopped adding machines. Call this at least once per status update."""
         current = read_autoscaler_status()
         if current is None:
             return True

@@ -1,4 +1,4 @@
-"""Inspect a Ray cluster: whether it is reachable, whether it is still running, and how many hosts fit on it."""
+"""Inspect a Ray cluster: whether it is reachable, whether it is still running, and how many workers fit on it."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def list_dead_services() -> list[str]:
 
 
 class ClusterLossDetector:
-    """Detects the loss of the cluster. `advice` is appended to the error message and says how to continue."""
+    """Detects that the Ray cluster has stopped. `advice` is appended to the error message and says how to continue."""
 
     def __init__(self, advice: str) -> None:
         self._advice = advice
@@ -101,8 +101,8 @@ class ClusterLossDetector:
         if thoroughly and context.get_node_id() not in list_live_machines():
             raise self._build_loss_error("Ray on this machine has ended")
 
-    def _build_loss_error(self, why: str) -> ClusterLostError:
-        return ClusterLostError(f"the Ray cluster is lost: {why}; {self._advice}")
+    def _build_loss_error(self, reason: str) -> ClusterLostError:
+        return ClusterLostError(f"the Ray cluster is lost: {reason}; {self._advice}")
 
 
 def count_hosts(
@@ -116,7 +116,9 @@ def count_hosts(
     notice: Callable[..., None] | None,
     grow: bool = True,
 ) -> int:
-    """Return how many hosts to start for `num_nodes` nodes: the number asked for, or with "auto" as many as fit.
+    """Return how many hosts (Ray actors) to start: the number requested, or with "auto" as many as the cluster can run.
+
+    There is at most one host for each of the `num_nodes` nodes (groups of clients).
 
     With "auto", if fewer hosts fit than there are nodes, the resources for one host per node are requested from the
     autoscaler. The function returns once all of them fit or the autoscaler has stopped adding machines, and withdraws
@@ -140,9 +142,9 @@ def count_hosts(
         return 0
     if 0 < gpus_per_host < 1:  # A fraction cannot span two GPUs, so a host with 0.6 uses up a whole one.
         gpus_per_host = int(10_000 / int(1 / gpus_per_host + 1e-9)) / 10_000
-    each = {"CPU": 1.0, "GPU": gpus_per_host}
-    needed = {**each, **resources}
-    others = [{**each, **kind.resources} for kind in classes for _ in range(kind.hosts)]
+    base_needs = {"CPU": 1.0, "GPU": gpus_per_host}
+    needed = {**base_needs, **resources}
+    others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
     fits, shortage = _count_fitting_hosts(needed, others)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
         return min(fits, num_nodes)
@@ -159,8 +161,8 @@ def count_hosts(
                 return min(fits, num_nodes)
             if timed_out:
                 raise CapacityError(
-                    f"no host fits: {shortage}; add a machine, or wait longer (engine.capacity_timeout_s is "
-                    f"{capacity_s:g})"
+                    f"the Ray cluster cannot run any host (worker process): {shortage}; add a machine, or wait longer "
+                    f"(engine.capacity_timeout_s is {capacity_s:g})"
                 )
             if notice is not None and now - reported > PATIENCE_S:
                 reported = now
@@ -169,7 +171,7 @@ def count_hosts(
 
 
 def _count_fitting_hosts(needed: Mapping[str, float], others: Sequence[Mapping[str, float]]) -> tuple[int, str]:
-    """Return how many hosts fit beside the hosts `others`, and a description of the resource that limits them."""
+    """Return how many Ray actors fit on the cluster in addition to `others`, and describe the limiting resource."""
     import ray
 
     cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources

@@ -1,4 +1,4 @@
-"""The Ray grid: long-lived host actors, on this machine or on a cluster."""
+"""The `ray` engine: train clients in long-lived Ray actors, on this machine or on a cluster."""
 
 from __future__ import annotations
 
@@ -20,32 +20,35 @@ from fedsim.core.errors import ClusterLostError, HostLostError
 
 
 class _HostActor(HostActor):
-    """A host inside a Ray actor. It reassembles incoming messages and detaches the large records of its replies."""
+    """The Ray actor that trains clients. It receives and returns large arrays separately from the messages."""
 
     def handle_all(
-        self, calls: Sequence[Call], num_large: int, *given: Any
+        self, calls: Sequence[Call], num_large: int, *attachments: Any
     ) -> tuple[list[RecordDict], float, list[Any], list[dict[str, PostedRecord]]]:
-        """Answer a round's messages.
+        """Run the tasks or Flower messages of one round in this Ray actor.
 
-        `given` holds `num_large` large records, then the publications of the previous phase. They are separate
-        arguments because Ray resolves only top-level references.
+        `attachments` holds `num_large` large records, then the gossip models published in the previous phase. They are
+        separate arguments because Ray resolves only top-level references.
 
-        Returns the replies, the seconds taken, a reference to this host's publications (in a list, so that Ray does not
-        send them to the driver), and the location of the replies' large records.
+        Returns the replies, the seconds taken, a reference to this actor's published models (in a list, so that Ray
+        does not send them to the main process), and the location of the replies' large records.
         """
-        whole = [transport.unpack(call, given, self.reader) for call in calls]
-        tasks = all(records.is_task(content) for _, content in whole)  # a stock strategy may keep what it was sent
-        replies, seconds, offers = self.host.handle_all(whole, given[num_large:])
-        posted = transport.detach(replies, self.shared) if tasks and self.beside else [{}] * len(replies)
-        return replies, seconds, [ray.put(offers)] if offers else [], posted
+        requests = [transport.unpack(call, attachments, self.reader) for call in calls]
+        are_tasks = all(records.is_task(content) for _, content in requests)
+        replies, seconds, publications = self.host.handle_all(requests, attachments[num_large:])
+        # Flower's built-in strategies may keep a reply, so it must not lie in memory that is overwritten.
+        shared_refs = (
+            transport.detach(replies, self.shared) if are_tasks and self.shares_memory else [{}] * len(replies)
+        )
+        return replies, seconds, [ray.put(publications)] if publications else [], shared_refs
 
-    def train_single_client(self, call: Call, client: int, *given: Any) -> None:
-        """Train one client of a task on its own, to find out whether that client crashes its host."""
-        self.host.train_single_client(*transport.unpack(call, given, self.reader), client)
+    def train_single_client(self, call: Call, client: int, *attachments: Any) -> None:
+        """Train one client of a task on its own, to find out whether that client crashes the actor."""
+        self.host.train_single_client(*transport.unpack(call, attachments, self.reader), client)
 
 
 class RayGrid(HostedGrid):
-    """Runs nodes on Ray actors. Each actor reserves CPUs, GPUs and any custom resources from `engine.classes`."""
+    """Trains clients in Ray actors. Each actor reserves CPUs, GPUs and any custom resources from `engine.classes`."""
 
     kind = "ray"
     actor_type: ClassVar[type[HostActor]] = _HostActor
@@ -78,20 +81,20 @@ class RayGrid(HostedGrid):
         )
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]) -> Iterable[NodeJob]:
-        """Detach the large records from the messages, and put them in shared memory for hosts on this machine."""
+        """Build one job for each Ray actor. Large arrays are sent separately, through shared memory on this machine."""
         large: dict[int, LargeRecord] = {}
         jobs = [transport.pack(host, round, contents, large) for host, (round, contents) in shares.items()]
-        if large and self.hosts.beside:
+        if large and self.hosts.local_hosts:
             transport.write_large_records(self._shared, large.values())
         return jobs
 
     def send(self, job: NodeJob) -> Any:
-        """Call the host's actor."""
+        """Send a job to its Ray actor, and return the object reference of the result."""
         large = self._build_arguments(job)
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
     def _collect(self, job: NodeJob) -> Any:
-        """Wait for a host's answer. If the host needs models from a lost host, the run returns to a checkpoint."""
+        """Wait for an actor's result. Raise HostLostError if it needs gossip models from an actor that was lost."""
         try:
             return super()._collect(job)
         except ClusterLostError as failure:
@@ -106,25 +109,25 @@ class RayGrid(HostedGrid):
 
     def _build_arguments(self, job: NodeJob) -> list[Any]:
         assert isinstance(job, RayJob)
-        return [large.get_argument_for(job.host in self.hosts.beside) for large in job.large]
+        return [large.get_argument_for(job.host in self.hosts.local_hosts) for large in job.large]
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
-        """Reattach the large records that a host left in shared memory to its replies.
+        """Return a Ray actor's result, with the large arrays from its shared memory put back into the replies.
 
         Raises
         ------
         LostError : the host died after it replied, and its shared memory is gone.
         """
-        replies, taken, published, posted = answer
+        replies, seconds, published, shared_refs = answer
         try:
-            transport.attach(replies, posted, self.hosts.reader)
-        except (OSError, ValueError) as gone:
+            transport.attach(replies, shared_refs, self.hosts.reader)
+        except (OSError, ValueError) as error:
             raise LostError(
-                "host-lost", f"{self.hosts.name(job.host)} was lost before its reply was read ({gone})"
-            ) from gone
-        return replies, taken, published
+                "host-lost", f"{self.hosts.name(job.host)} was lost before its reply was read ({error})"
+            ) from error
+        return replies, seconds, published
 
     def close(self) -> None:
-        """End the hosts."""
+        """Stop all Ray actors and release the shared memory."""
         super().close()
         self._shared.close()

@@ -1,4 +1,4 @@
-"""Start and monitor the Ray actors that serve as a run's hosts, and replace the ones that are lost."""
+"""Start and monitor the Ray actors (hosts) that train clients, and replace those that die or freeze."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ CONTACT_S = 30.0
 
 
 class Machine(NamedTuple):
-    """A machine that runs hosts: its address, its free RAM in bytes before they started, and their nodes."""
+    """A cluster machine that trains clients: its address, its free RAM in bytes at the start, and its client groups."""
 
     address: str
     free_ram: int
@@ -47,14 +47,14 @@ class Machine(NamedTuple):
 
 
 class HostActor:
-    """Base class of host actors. It wraps a host and sends a heartbeat."""
+    """The base class of the Ray actors that train clients. It holds a `Host` and sends heartbeats."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
-    def __init__(self, plan: Any, data: Any, nodes: Sequence[int], pulse: str) -> None:
+    def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
         pickling.register()
-        threading.Thread(target=_send_heartbeats, args=(pulse,), daemon=True).start()
-        self.shared, self.reader, self.beside = SharedMemory(), SharedMemoryReader(), False
+        threading.Thread(target=_send_heartbeats, args=(heartbeat_key,), daemon=True).start()
+        self.shared, self.reader, self.shares_memory = SharedMemory(), SharedMemoryReader(), False
         self._free_ram = free_ram()
         self._failure: Exception | None = None
         try:
@@ -65,46 +65,46 @@ class HostActor:
             self._failure = error
 
     def report_startup(self) -> tuple[str, int, str, int]:
-        """Return the description of the training, the process ID, Ray's node ID and the machine's free RAM."""
+        """Return this actor's training method, process id, Ray node id and free RAM, or raise its startup error."""
         if self._failure is not None:
             raise self._failure
         return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
 
     def get_gpu_name(self) -> str:
-        """Return the model name of this host's GPU."""
+        """Return the model name of the GPU that this actor uses."""
         return gpu.get_gpu_name()
 
-    def reads_shared_memory(self, posted: SharedArrayRef, expected: bytes) -> bool:
-        """Test whether this host can read the driver's shared memory, by comparing `posted` with `expected`."""
+    def reads_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
+        """Return whether this actor can read the main process's shared memory, by reading known bytes from it."""
         try:
-            self.beside = has_shared_memory() and self.reader.read(posted).tobytes() == expected
+            self.shares_memory = has_shared_memory() and self.reader.read(shared_ref).tobytes() == expected
         except (OSError, ValueError):
-            self.beside = False
-        return self.beside
+            self.shares_memory = False
+        return self.shares_memory
 
     def read_software_versions(self) -> dict[str, str]:
-        """Return this host's software versions."""
+        """Return the versions of Python and of the packages that this actor uses."""
         return version_check.read_software_versions()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of this host's nodes."""
-        found: dict[int, Any] = self.host.call_nodes(method, arguments)
-        return found
+        """Call `method` on each of this actor's nodes that is a key of `arguments`, and return the results by node."""
+        results: dict[int, Any] = self.host.call_nodes(method, arguments)
+        return results
 
 
-def _send_heartbeats(pulse: str) -> None:
-    """Keep increasing a counter in the cluster's key-value store. The counter stops when the process freezes."""
+def _send_heartbeats(heartbeat_key: str) -> None:
+    """Send heartbeats by increasing a counter in Ray's key-value store. The counter stops if this process freezes."""
     beats = 0
     while True:
         beats += 1
         # The control service may only be busy. If the cluster is gone, Ray ends this process.
         with suppress(Exception):
-            internal_kv._internal_kv_put(pulse, str(beats), overwrite=True)
+            internal_kv._internal_kv_put(heartbeat_key, str(beats), overwrite=True)
         time.sleep(HEARTBEAT_S)
 
 
 class RayHosts:
-    """The actors of one run.
+    """Starts, calls and replaces the Ray actors (hosts) of one run. This class implements `HostBackend`.
 
     Parameters
     ----------
@@ -136,19 +136,22 @@ class RayHosts:
     ) -> None:
         self.plan, self.nodes_of, self.capacity_s, self.notice = plan, nodes_of, capacity_s, notice
         self.resources = resources
-        self._share = {"CPU": cpus, "GPU": gpus}
+        self._base_resources = {"CPU": cpus, "GPU": gpus}
         self.limit_s: float | None = None
-        self._versions = version_check.check_versions([{**self._share, **custom} for custom in resources])
+        self._versions = version_check.check_versions([{**self._base_resources, **custom} for custom in resources])
         self._data = ray.put(attach_sources(data))  # one copy per machine, shared by its hosts
         # Ray must not restart an actor: the new one would silently lack the clients' state.
-        self._type = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(actor)
+        self._actor_class = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(
+            actor
+        )
         self._token = uuid4().hex
-        self._watch = ray_cluster.ClusterLossDetector("`fedsim resume` continues from the last checkpoint")
-        self._killed_for_memory = count_oom_kills()
+        self._cluster = ray_cluster.ClusterLossDetector("`fedsim resume` continues from the last checkpoint")
+        self._oom_kills = count_oom_kills()
         self._places: dict[int, tuple[int, str]] = {}
-        self.beside: set[int] = set()
+        self.local_hosts: set[int] = set()
+        """The hosts that can read the driver's shared memory."""
         self.reader = SharedMemoryReader()
-        self._probe = SharedMemory()
+        self._test_memory = SharedMemory()
         self._free_ram: dict[str, int] = {}
         self._departed_before: dict[int, int] = {}
         self.actors = [self._start(host) for host in range(len(nodes_of))]
@@ -157,16 +160,16 @@ class RayHosts:
             self.training = self._await_ready(host)
 
     def name(self, host: int) -> str:
-        """Return a host's name for messages."""
+        """Return the name of a Ray actor for log messages, such as `host-1 (nodes 1, 3)`."""
         return host_name(host, self.nodes_of[host])
 
     @property
     def machines(self) -> int:
-        """The number of machines that run hosts."""
+        """The number of machines on which the run's Ray actors are running."""
         return len({node for _, node in self._places.values()})
 
     def list_machines(self) -> list[Machine]:
-        """Return the machines that run hosts."""
+        """Return the machines on which this run has Ray actors, each with its free RAM and its client groups."""
         machines: dict[str, Machine] = {}
         for host, (_, node) in sorted(self._places.items()):
             if node not in machines:
@@ -175,15 +178,15 @@ class RayHosts:
         return list(machines.values())
 
     def call(self, host: int, method: str, *arguments: Any) -> Any:
-        """Start a call of a host's method and return its reference."""
-        self.check_cluster()
+        """Start a method call in a Ray actor, and return the object reference to pass to `wait`."""
+        self._cluster.check()
         try:
             return getattr(self.actors[host], method).remote(*arguments)
         except OSError as error:
             raise self._build_connection_error(error) from error
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Return a call's result. During a long wait, report every few seconds what the host is `doing`.
+        """Wait for the result of a call to a Ray actor. During a long wait, log the activity `doing` every few seconds.
 
         Raises
         ------
@@ -191,8 +194,8 @@ class RayHosts:
         FedsimError : the host raised this error.
         ClusterLostError : the host raised any other exception, or the cluster is gone.
         """
-        began = said = time.monotonic()
-        pulse = _HeartbeatMonitor(self._build_host_key(host))
+        began = last_notice = time.monotonic()
+        heartbeat = _HeartbeatMonitor(self._build_heartbeat_key(host))
         while True:
             try:
                 return ray.get(reference, timeout=1.0)
@@ -202,65 +205,61 @@ class RayHosts:
                 raise _unwrap_error(error, self.name(host)) from error
             except RayError as error:
                 # A lost cluster looks like a lost host, but then the host cannot be replaced.
-                self.check_cluster(thoroughly=True)
+                self._cluster.check(thoroughly=True)
                 raise self._build_loss_error(host, error) from error
             except OSError as error:
                 raise self._build_connection_error(error) from error
             now = time.monotonic()
-            self.check_cluster()
-            if now - said > PATIENCE_S:
-                said = now
+            self._cluster.check()
+            if now - last_notice > PATIENCE_S:
+                last_notice = now
                 text = f"waiting for {self.name(host)} to {doing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting", host=f"host-{host}")
             limit = min(value for value in (limit_s, self.limit_s, float("inf")) if value is not None)
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            if pulse.seconds_since_heartbeat() > hosted_grid.HUNG_S:
+            if heartbeat.seconds_since_heartbeat() > hosted_grid.HUNG_S:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HUNG_S:g} s")
 
     def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
-        """Return a call's result. Unlike shared memory, a Ray object stays valid after the host's next call."""
+        """Wait for the result of a call to a Ray actor. It needs no copy, because later calls cannot overwrite it."""
         return self.wait(reference, host, doing)
 
     def _build_connection_error(self, error: OSError) -> ClusterLostError:
         """Return the error for a broken connection to Ray, or raise a more specific one if a Ray process has died."""
         until = time.monotonic() + SEEN_S
         while time.monotonic() < until:
-            self.check_cluster(thoroughly=True)
+            self._cluster.check(thoroughly=True)
             time.sleep(0.1)
         return ClusterLostError(f"the connection to Ray broke: {error}")
 
     def replace(self, host: int) -> None:
-        """Kill a host and start a new one without client state."""
+        """Kill a Ray actor and start a new one without client state."""
         self._stop_host(host)
         self.actors[host] = self._start(host)
         self._await_ready(host)
 
-    def check_cluster(self, *, thoroughly: bool = False) -> None:
-        """Raise ClusterLostError if the control service, or Ray on this machine, has stopped."""
-        self._watch.check(thoroughly=thoroughly)
-
     def close(self) -> None:
-        """Kill all hosts. If the local session has died, its cleanup kills them instead."""
+        """Kill all Ray actors of the run. If the local Ray session has died, its cleanup kills them instead."""
         for actor in [] if ray_cluster.list_dead_services() else self.actors:
             ray.kill(actor, no_restart=True)
         self.actors = []
-        self._probe.close()
+        self._test_memory.close()
 
-    def _build_host_key(self, host: int) -> str:
+    def _build_heartbeat_key(self, host: int) -> str:
         return f"fedsim-pulse-{self._token}-{host}"
 
     def _start(self, host: int) -> Any:
         self._departed_before[host] = _count_departed_machines()
-        kind = self._type.options(resources=dict(self.resources[host]))
-        return kind.remote(self.plan, self._data, self.nodes_of[host], self._build_host_key(host))
+        actor_class = self._actor_class.options(resources=dict(self.resources[host]))
+        return actor_class.remote(self.plan, self._data, self.nodes_of[host], self._build_heartbeat_key(host))
 
     def _describe_needs(self, host: int) -> str:
-        taken = {**self._share, **self.resources[host]}
-        return ", ".join(f"{amount:g} {name}" for name, amount in taken.items() if amount)
+        needs = {**self._base_resources, **self.resources[host]}
+        return ", ".join(f"{amount:g} {name}" for name, amount in needs.items() if amount)
 
     def _await_ready(self, host: int) -> str:
-        """Wait until a host has started, and return its description of the training.
+        """Wait until a Ray actor (host) has started, and return the description of its training method.
 
         If a machine leaves the cluster and takes the starting host with it, the host is started again elsewhere.
 
@@ -270,7 +269,7 @@ class RayHosts:
         ClusterLostError : the host dies while it starts.
         """
         reference = self.actors[host].report_startup.remote()
-        began = said = time.monotonic()
+        began = last_notice = time.monotonic()
         while True:
             try:
                 training, process, node, free = ray.get(reference, timeout=1.0)
@@ -285,7 +284,7 @@ class RayHosts:
             except RayTaskError as error:
                 raise _unwrap_error(error, self.name(host)) from error
             except RayError as error:
-                self.check_cluster(thoroughly=True)
+                self._cluster.check(thoroughly=True)
                 lost = self._build_loss_error(host, error)
                 if lost.kind == "out-of-memory":
                     raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
@@ -296,69 +295,74 @@ class RayHosts:
                     time.sleep(1.0)
                 else:
                     # A likely cause is a machine that joined late and lacks fedsim. This check names it.
-                    version_check.check_versions([{**self._share, **self.resources[host]}])
+                    version_check.check_versions([{**self._base_resources, **self.resources[host]}])
                     raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
                 reference = self.actors[host].report_startup.remote()
             except OSError as error:
                 raise self._build_connection_error(error) from error
-            self.check_cluster()
+            self._cluster.check()
             now = time.monotonic()
             waited = f"waiting for {self.name(host)} to start for {now - began:.0f} s"
             waiting = f"{waited}: it needs {self._describe_needs(host)}, {_describe_free_resources()}"
             if now - began > self.capacity_s:
                 advice = "lower `engine.hosts` or `engine.gpus_per_host`"
                 raise CapacityError(f"{waiting}; {advice} (engine.capacity_timeout_s is {self.capacity_s:g})")
-            if now - said > PATIENCE_S:
-                said = now
+            if now - last_notice > PATIENCE_S:
+                last_notice = now
                 self.notice(waiting, kind="waiting", host=f"host-{host}")
 
     def _check_shared_memory(self, host: int, node: str) -> None:
-        """Record whether a host can read the driver's shared memory."""
+        """Test whether a Ray actor can read the main process's shared memory, and record the result."""
         if node != ray.get_runtime_context().get_node_id() or not has_shared_memory():
             return
         # Being on the same machine is not enough: the host may be in another container.
         expected = uuid4().bytes
-        (posted,) = self._probe.write([np.frombuffer(expected, np.uint8)])
-        if ray.get(self.actors[host].reads_shared_memory.remote(posted, expected), timeout=CONTACT_S):
-            self.beside.add(host)
+        (shared_ref,) = self._test_memory.write([np.frombuffer(expected, np.uint8)])
+        if ray.get(self.actors[host].reads_shared_memory.remote(shared_ref, expected), timeout=CONTACT_S):
+            self.local_hosts.add(host)
 
     def _check_software(self, host: int, node: str) -> None:
         """Check the software versions of a machine that joined the cluster after the run began."""
         if node not in self._versions.passed:
-            found = ray.get(self.actors[host].read_software_versions.remote(), timeout=version_check.CHECK_S)
-            self._versions.check(node, _find_node_address(node), found)
+            versions = ray.get(self.actors[host].read_software_versions.remote(), timeout=version_check.CHECK_S)
+            self._versions.check(node, _find_node_address(node), versions)
 
     def _stop_host(self, host: int) -> None:
-        """Kill a host, also by its process ID, because Ray forgets a frozen process without ending it."""
+        """Kill a Ray actor.
+
+        Its process is also killed by id, because Ray forgets a frozen process without ending it.
+        """
         ray.kill(self.actors[host], no_restart=True)
         process, node = self._places.pop(host, (0, ""))
-        self.beside.discard(host)
+        self.local_hosts.discard(host)
         self.reader.unmap_segment(process)
         if not process:
             return
         if node == ray.get_runtime_context().get_node_id():
             _kill_ray_process(process)
             return
-        there = NodeAffinitySchedulingStrategy(node, soft=False)
-        ray.remote(num_cpus=0, max_retries=0)(_kill_ray_process).options(scheduling_strategy=there).remote(process)
+        same_machine = NodeAffinitySchedulingStrategy(node, soft=False)
+        ray.remote(num_cpus=0, max_retries=0)(_kill_ray_process).options(scheduling_strategy=same_machine).remote(
+            process
+        )
 
     def _build_loss_error(self, host: int, error: RayError) -> LostError:
-        """Return the error for a dead host. It distinguishes running out of memory from other causes."""
+        """Return the error for a Ray actor that has died. It distinguishes running out of memory from other causes."""
         reason = " ".join(str(error).split())
         kills = count_oom_kills()
-        short = isinstance(error, OutOfMemoryError) or "low on memory" in reason or "OUT_OF_MEMORY" in reason
-        if short or kills > self._killed_for_memory:
-            self._killed_for_memory = kills
+        is_out_of_memory = isinstance(error, OutOfMemoryError) or "low on memory" in reason or "OUT_OF_MEMORY" in reason
+        if is_out_of_memory or kills > self._oom_kills:
+            self._oom_kills = kills
             return LostError(
                 "out-of-memory",
                 f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}",
             )
-        why = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
-        return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {why})")
+        detail = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
+        return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {detail})")
 
 
 class _HeartbeatMonitor:
-    """Measures how long a host's heartbeat counter has not changed."""
+    """Measures the time since a Ray actor last increased its heartbeat counter."""
 
     def __init__(self, key: str) -> None:
         self._key = key
@@ -406,6 +410,6 @@ def _describe_free_resources() -> str:
 
 
 def _unwrap_error(error: RayTaskError, where: str) -> FedsimError:
-    """Return the exception that a host raised, as a `FedsimError`."""
+    """Return the exception that was raised inside a Ray actor, converted to a `FedsimError` if necessary."""
     cause = gpu.explain_gpu_error(error.cause) or error.cause
     return cause if isinstance(cause, FedsimError) else ClusterLostError(f"{where} failed: {cause!r}")

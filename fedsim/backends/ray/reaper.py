@@ -1,8 +1,7 @@
-"""Clean up the processes and files of a local Ray session, even if the driver was killed.
+"""Clean up the processes and files of a local Ray session, even if fedsim's main process (the driver) was killed.
 
 The reaper is a separate process with the session's folder as its argument. It acts when its standard input closes,
-which
-happens when the driver finishes or dies.
+which happens when the driver finishes or dies.
 
 A session's processes have the folder's name in their environment. Ray's Python workers overwrite that memory with their
 process title, so they are recognized by the log files that they hold open in the folder.
@@ -18,6 +17,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 MARK = "FEDSIM_SESSION"
@@ -27,13 +27,13 @@ PROC = Path("/proc")
 
 
 def find_session_processes(folder: str) -> Iterator[int]:
-    """Yield the Ray processes of the session in `folder`."""
+    """Yield the ids of the processes that belong to the local Ray session in `folder`."""
     if not PROC.is_dir():
         yield from _find_processes_with_psutil(folder)
-    for place in PROC.glob("[0-9]*"):
+    for entry in PROC.glob("[0-9]*"):
         try:
-            if int(place.name) != os.getpid() and _belongs_to_session(place, folder):
-                yield int(place.name)
+            if int(entry.name) != os.getpid() and _belongs_to_session(entry, folder):
+                yield int(entry.name)
         except OSError:  # the process has just ended, or belongs to another user
             continue
 
@@ -42,12 +42,12 @@ def _find_processes_with_psutil(folder: str) -> Iterator[int]:
     """Yield the Ray processes of the session by using psutil, on systems without /proc."""
     import psutil
 
-    for one in psutil.process_iter():
+    for process in psutil.process_iter():
         try:
-            words = " ".join(one.cmdline())
-            ours = one.environ().get(MARK) == folder
-            if one.pid != os.getpid() and "ray" in words and Path(__file__).name not in words and ours:
-                yield one.pid
+            command = " ".join(process.cmdline())
+            in_session = process.environ().get(MARK) == folder
+            if process.pid != os.getpid() and "ray" in command and Path(__file__).name not in command and in_session:
+                yield process.pid
         except (psutil.Error, OSError):
             continue
 
@@ -57,24 +57,22 @@ def _belongs_to_session(process: Path, folder: str) -> bool:
     marked = f"{MARK}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
     if Path(__file__).name.encode() in command:  # the reaper itself, whose path contains "ray"
         return False
-    return b"ray" in command and (marked or (command.startswith(b"ray::") and _holds_a_file_in(folder, process)))
+    return b"ray" in command and (marked or (command.startswith(b"ray::") and _has_open_file_in(folder, process)))
 
 
-def _holds_a_file_in(folder: str, process: Path) -> bool:
+def _has_open_file_in(folder: str, process: Path) -> bool:
     return any(os.readlink(file).startswith(f"{folder}/") for file in (process / "fd").iterdir())
 
 
 def clear(folder: str) -> None:
-    """Kill the remaining processes of a session, then remove its folder."""
+    """Kill the remaining processes of a local Ray session, then remove the session's folder."""
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:  # repeated, because a process may start another before it is killed
-        found = list(find_session_processes(folder))
-        for process in found:
-            try:
+        remaining = list(find_session_processes(folder))
+        for process in remaining:
+            with suppress(OSError):
                 os.kill(process, signal.SIGKILL)
-            except OSError:
-                continue
-        if not found:
+        if not remaining:
             break
         time.sleep(0.05)
     shutil.rmtree(folder, ignore_errors=True)

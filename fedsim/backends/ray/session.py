@@ -1,4 +1,4 @@
-"""Start a private local Ray session or connect to a cluster, and clean up afterwards."""
+"""Start a private local Ray session or connect to a cluster, and clean up afterward."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def choose_temporary_root() -> str:
 
 
 def build_local_resources(cpus: int) -> dict[str, int]:
-    """Return the arguments of `ray.init` that keep a local session for `cpus` hosts within this process's limits."""
+    """Return the `ray.init` arguments for a local session with `cpus` actors, within this process's memory limit."""
     # Ray starts one worker per CPU. It does not enforce the count, so more hosts than cores can be made to fit.
     resources = {"num_cpus": max(cpus, portable.count_usable_cores())}
     if cgroup.free_memory(portable.PROC) is not None:
@@ -119,7 +119,7 @@ def open_ray_session(
     import ray
 
     folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_temporary_root())) if address == "local" else None
-    watcher = None if folder is None else _start_reaper(folder)
+    reaper_process = None if folder is None else _start_reaper(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:
         options |= {**build_local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
@@ -152,16 +152,16 @@ def open_ray_session(
         with get_stop_signals().deferring(), pausing_garbage_collection(), warnings.catch_warnings():
             warnings.simplefilter("ignore", ResourceWarning)  # Ray does not wait for the processes it ends
             ray.shutdown()
-        if folder is not None and watcher is not None:
+        if folder is not None and reaper_process is not None:
             os.environ.pop(MARK, None)
             changed = (*LOCAL, *TOKEN, JOB_CONFIG)
             for name in changed:
                 os.environ.pop(name, None)
             _configure_ray_environment({name: before[name] for name in changed if name in before})
             if log is not None:
-                _keep_logs(folder, log)
+                _save_error_logs(folder, log)
             clear(str(folder))
-            watcher.communicate()  # closes the reaper's input; it finds nothing left to do and exits
+            reaper_process.communicate()  # closes the reaper's input; it finds nothing left to do and exits
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
                 gc.collect()  # collect Ray's process objects here, where their warnings are suppressed
@@ -198,23 +198,23 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
     popen: Callable[..., subprocess.Popen[bytes]] = services.ConsolePopen
     started: list[subprocess.Popen[bytes]] = []
 
-    def detached(*given: Any, **named: Any) -> subprocess.Popen[bytes]:
-        started.append(popen(*given, **named, start_new_session=True))
+    def start_detached(*args: Any, **kwargs: Any) -> subprocess.Popen[bytes]:
+        started.append(popen(*args, **kwargs, start_new_session=True))
         return started[-1]
 
     def wait_for_node(*arguments: Any) -> Any:
-        began = said = time.monotonic()
+        began = last_notice = time.monotonic()
         while True:
             try:
                 return get_node(*arguments)
             except RuntimeError as error:  # the node is not registered yet
                 now = time.monotonic()
-                ended = any(one.poll() is not None for one in started)
+                ended = any(process.poll() is not None for process in started)
                 if ended or now - began > START_S:
-                    why = "one of Ray's processes ended" if ended else f"no answer in {START_S:.0f} s"
-                    raise ClusterLostError(why) from error
-                if notice is not None and now - said > PATIENCE_S:
-                    said = now
+                    reason = "one of Ray's processes ended" if ended else f"no answer in {START_S:.0f} s"
+                    raise ClusterLostError(reason) from error
+                if notice is not None and now - last_notice > PATIENCE_S:
+                    last_notice = now
                     notice(f"waiting for Ray to start for {now - began:.0f} s", kind="waiting")
                 get_stop_signals().raise_deferred_signal()
                 time.sleep(0.2)
@@ -223,21 +223,21 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
     with (
         patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False),
         patch.object(services, "get_node", wait_for_node),
-        patch.object(services, "ConsolePopen", detached),
+        patch.object(services, "ConsolePopen", start_detached),
         patch.object(utils, "set_sigterm_handler", lambda handler: None),
         # With `ray[default]` installed, the node's agent would otherwise load the dashboard's modules and open ports.
         patch.object(utils, "get_dashboard_dependency_error", ImportError),
         patch.object(Node, "start_raylet", _start_raylet_without_waiting(Node.start_raylet)),
         patch.multiple(Node, **skipped),
     ):
-        for last in (False, True):
+        for is_last_attempt in (False, True):
             try:
                 init()
                 return
             except ValueError:  # an invalid setting, which a second attempt would not fix
                 raise
             except Exception as error:  # Ray raises plain `Exception`
-                if last:
+                if is_last_attempt:
                     raise ClusterLostError(f"Ray did not start on this machine in two attempts: {error}") from error
                 ray.shutdown()
                 clear(str(folder))
@@ -271,14 +271,14 @@ def _reserve_port() -> int:
 
 
 def _mute_worker_reports() -> None:
-    """Send Ray's long reports about lost workers to the debug log. The run reports lost hosts itself."""
+    """Send Ray's long reports about lost workers to the debug log, because fedsim prints its own short message."""
     from ray._private import worker
 
     worker.print_to_stdstream = lambda data, ignore_prefix: ray_output.debug("%s", data["lines"])
 
 
 def _start_reaper(folder: Path) -> subprocess.Popen[bytes]:
-    """Start the process that cleans up after the session even if the driver is killed. See `reaper`."""
+    """Start a process that kills the Ray session's processes and removes its folder, even if fedsim is killed."""
     os.environ[MARK] = str(folder)
     # -S starts faster, but outside Linux the reaper needs psutil from site-packages.
     flags = ["-S"] if reaper.PROC.is_dir() else []
@@ -302,7 +302,7 @@ def pausing_garbage_collection() -> Iterator[None]:
         gc.enable()
 
 
-def _keep_logs(folder: Path, log: Path) -> None:
+def _save_error_logs(folder: Path, log: Path) -> None:
     """Copy the error output of Ray's processes into the file `log`."""
     texts = []
     for path in sorted((folder / "session_latest" / "logs").glob("*.err")):

@@ -1,8 +1,8 @@
-"""Transport messages between the driver and the Ray hosts, with one call and one reply per round.
+"""Transport messages between the main process (driver) and the Ray actors (hosts), with one call and reply per round.
 
-Small records are sent inside the call. A large record goes through the driver's shared memory to hosts on the same
-machine. It goes through Ray's object store to other hosts, once per machine. A host on the driver's machine puts the
-large records of its replies in its own shared memory.
+Small Flower records are sent inside the call. A large record, such as the model, goes through the driver's shared
+memory to hosts on the same machine. It goes through Ray's object store to other hosts, once per machine. A host on the
+driver's machine puts the large records of its replies in its own shared memory.
 """
 
 from __future__ import annotations
@@ -28,16 +28,19 @@ PostedRecord = dict[str, SharedArrayRef]
 
 
 class LargeRecord:
-    """A large record that is sent separately, once for all messages that contain it."""
+    """A large Flower `ArrayRecord`, such as the model.
+
+    It is sent once, separately from the messages that contain it.
+    """
 
     def __init__(self, record: ArrayRecord) -> None:
         self.record = record
         self.posted: PostedRecord = {}
         self._reference: Any = None
 
-    def get_argument_for(self, beside: bool) -> Any:
-        """Return where a host finds the record: shared memory on the driver's machine (`beside`), else Ray's store."""
-        if beside and self.posted:
+    def get_argument_for(self, shares_memory: bool) -> Any:
+        """Return a reference to the record: in shared memory if the actor can read that, else in Ray's store."""
+        if shares_memory and self.posted:
             return self.posted
         if self._reference is None:
             self._reference = ray.put(self.record)
@@ -46,75 +49,80 @@ class LargeRecord:
 
 @dataclass(kw_only=True)
 class RayJob(NodeJob):
-    """One host's calls in one round, and the large records detached from them."""
+    """The work of one Ray actor in one round, with the large arrays that are sent separately from its messages."""
 
     large: list[LargeRecord]
 
 
-def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], known: dict[int, LargeRecord]) -> RayJob:
-    """Combine a host's messages into one job. `known` collects the round's large records by `id`."""
+def pack(
+    host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], large_records: dict[int, LargeRecord]
+) -> RayJob:
+    """Combine the messages for one Ray actor into a job, and take their large records out.
+
+    `large_records` collects the round's large records by `id`, so that all jobs share them.
+    """
     keys = sorted(share, key=lambda key: share[key][0])
     calls: list[tuple[Any, ...]] = []
     large: list[LargeRecord] = []
-    places: dict[int, int] = {}
+    positions: dict[int, int] = {}
     for key in keys:
         node, content = share[key]
-        light, apart = RecordDict(), {}
+        small_records, detached = RecordDict(), {}
         for name, record in content.items():
             if not _is_large(record):
-                light[name] = record
+                small_records[name] = record
                 continue
-            if id(record) not in places:  # a record that several messages share is sent once
-                places[id(record)] = len(large)
-                large.append(known.setdefault(id(record), LargeRecord(record)))
-            apart[name] = places[id(record)]
-        calls.append((node, light, apart))
+            if id(record) not in positions:  # a record that several messages share is sent once
+                positions[id(record)] = len(large)
+                large.append(large_records.setdefault(id(record), LargeRecord(record)))
+            detached[name] = positions[id(record)]
+        calls.append((node, small_records, detached))
     return RayJob(host, round, keys, calls, large=large)
 
 
 def unpack(
-    call: Call, given: Sequence[ArrayRecord | PostedRecord], reader: SharedMemoryReader
+    call: Call, attachments: Sequence[ArrayRecord | PostedRecord], reader: SharedMemoryReader
 ) -> tuple[int, RecordDict]:
-    """Return a call's node and its message with the large records reattached."""
-    node, content, apart = call
-    for name, place in apart.items():
-        content[name] = _open(given[place], reader)
+    """Return the destination node and the complete message of a call, with its large records put back."""
+    node, content, detached = call
+    for name, position in detached.items():
+        content[name] = _read_record(attachments[position], reader)
     return node, content
 
 
 def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> None:
-    """Write the large records of a round into the driver's shared memory."""
-    chosen = list(large)
-    for one, posted in zip(chosen, _write(shared, [one.record for one in chosen]), strict=True):
-        one.posted = posted
+    """Write a round's large records, such as the model, to shared memory for the Ray actors on this machine."""
+    records = list(large)
+    for record, shared_refs in zip(records, _write_records(shared, [record.record for record in records]), strict=True):
+        record.posted = shared_refs
 
 
 def detach(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, PostedRecord]]:
-    """Move the large records of replies to the host's shared memory, and return their places for each reply."""
+    """Move the large records of an actor's replies to its shared memory, and return their locations for each reply."""
     names = [[name for name, record in content.items() if _is_large(record)] for content in contents]
-    taken = [content.pop(name) for content, mine in zip(contents, names, strict=True) for name in mine]
-    posted = iter(_write(shared, taken) if taken else [])
-    return [{name: next(posted) for name in mine} for mine in names]
+    removed = [content.pop(name) for content, large_names in zip(contents, names, strict=True) for name in large_names]
+    shared_refs = iter(_write_records(shared, removed) if removed else [])
+    return [{name: next(shared_refs) for name in large_names} for large_names in names]
 
 
 def attach(
-    contents: Sequence[RecordDict], posted: Sequence[Mapping[str, PostedRecord]], reader: SharedMemoryReader
+    contents: Sequence[RecordDict], shared_refs: Sequence[Mapping[str, PostedRecord]], reader: SharedMemoryReader
 ) -> None:
-    """Reattach the records that `detach` removed. They stay valid until the host is called again."""
-    for content, mine in zip(contents, posted, strict=True):
-        for name, record in mine.items():
-            content[name] = _open(record, reader)
+    """Put large records from an actor's shared memory back into its replies. The actor's next call overwrites them."""
+    for content, locations in zip(contents, shared_refs, strict=True):
+        for name, record in locations.items():
+            content[name] = _read_record(record, reader)
 
 
-def _open(record: ArrayRecord | PostedRecord, reader: SharedMemoryReader) -> ArrayRecord:
+def _read_record(record: ArrayRecord | PostedRecord, reader: SharedMemoryReader) -> ArrayRecord:
     if isinstance(record, ArrayRecord):
         return record
-    return arrays.record(**{name: reader.read(posted) for name, posted in record.items()})
+    return arrays.record(**{name: reader.read(shared_refs) for name, shared_refs in record.items()})
 
 
-def _write(shared: SharedMemory, records: Sequence[Any]) -> list[PostedRecord]:
-    places = iter(shared.write([array.numpy() for record in records for array in record.values()]))
-    return [{name: next(places) for name in record} for record in records]
+def _write_records(shared: SharedMemory, records: Sequence[Any]) -> list[PostedRecord]:
+    locations = iter(shared.write([array.numpy() for record in records for array in record.values()]))
+    return [{name: next(locations) for name in record} for record in records]
 
 
 def _is_large(record: Any) -> TypeGuard[ArrayRecord]:

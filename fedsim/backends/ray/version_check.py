@@ -1,4 +1,4 @@
-"""Check that the machines that train have the same software as the driver, so that results are bitwise identical."""
+"""Check that all machines of a Ray cluster have the same software versions, for bitwise identical results."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def read_software_versions() -> dict[str, str]:
 
 @dataclass
 class VersionCheck:
-    """Compares machines that train with the driver and with each other.
+    """Compares the software versions of a cluster's training machines with the driver's and with each other's.
 
     A driver that does not train may have another build of a package, such as `2.9.0+cpu` beside `2.9.0+cu128`. The
     machines that train must all have the same build.
@@ -39,33 +39,34 @@ class VersionCheck:
     first: tuple[str, Mapping[str, str]] | None = None
     passed: set[str] = field(default_factory=set)
 
-    def check(self, node_id: str, address: str, found: Mapping[str, str]) -> None:
-        """Check the versions `found` on a machine that trains.
+    def check(self, node_id: str, address: str, versions: Mapping[str, str]) -> None:
+        """Check that the software versions of one training machine match those of the driver and the other machines.
 
         Raises
         ------
         ClusterLostError : a version differs. The message names the machine, the package and both versions.
         """
         for name, version in self.driver.items():
-            if found[name].partition("+")[0] != version.partition("+")[0]:
-                raise _build_mismatch_error(address, name, found[name], "the driver", version)
-        self.first = self.first or (address, found)
+            if versions[name].partition("+")[0] != version.partition("+")[0]:
+                raise _build_mismatch_error(address, name, versions[name], "the driver", version)
+        self.first = self.first or (address, versions)
         for name, version in self.first[1].items():
-            if found[name] != version:
-                raise _build_mismatch_error(address, name, found[name], f"machine {self.first[0]}", version)
+            if versions[name] != version:
+                raise _build_mismatch_error(address, name, versions[name], f"machine {self.first[0]}", version)
         self.passed.add(node_id)
 
 
-def _build_mismatch_error(address: str, name: str, found: str, other: str, expected: str) -> ClusterLostError:
+def _build_mismatch_error(address: str, name: str, version: str, other: str, expected: str) -> ClusterLostError:
     return ClusterLostError(
-        f"the cluster's machine {address} has {name} {found}, but {other} has {expected}; "
+        f"the cluster's machine {address} has {name} {version}, but {other} has {expected}; "
         "use the same image or environment on every machine"
     )
 
 
 def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> VersionCheck:
-    """Check every machine that has the resources for a host. `needs` lists the resources of each kind of host.
+    """Check the software versions of every machine in the Ray cluster that has the resources to train clients.
 
+    `needs` lists the resources of each kind of actor.
     A machine that leaves the cluster during the check is skipped. The returned object checks machines that join later.
 
     Raises
@@ -76,15 +77,15 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     from ray.exceptions import GetTimeoutError, RayError
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    versions, own = VersionCheck(), ray.get_runtime_context().get_node_id()
+    versions, driver_node = VersionCheck(), ray.get_runtime_context().get_node_id()
     addresses = {
         node_id: machine["NodeManagerAddress"]
         for node_id, machine in list_live_machines().items()
         if any(all(machine["Resources"].get(name, 0) >= amount for name, amount in need.items()) for need in needs)
     }
-    if own in addresses:
-        versions.check(own, addresses.pop(own), versions.driver)
-    # no CPU, because other jobs may use them all
+    if driver_node in addresses:
+        versions.check(driver_node, addresses.pop(driver_node), versions.driver)
+    # The task reserves no CPU, because other jobs may be using all of them.
     task = ray.remote(num_cpus=0, max_retries=0)(_copy_for_pickling(read_installed_versions))
     answers = {
         node_id: task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False)).remote(PACKAGES)
@@ -106,7 +107,7 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     return versions
 
 
-def read_installed_versions(packages: Mapping[str, str], ours: str = "fedsim") -> dict[str, str]:
+def read_installed_versions(packages: Mapping[str, str], own_package: str = "fedsim") -> dict[str, str]:
     """Return the versions of Python and of `packages` (name: distribution), and a digest of fedsim's source files.
 
     A package that is not installed has the version "missing". This function does all its imports itself, because it is
@@ -119,20 +120,20 @@ def read_installed_versions(packages: Mapping[str, str], ours: str = "fedsim") -
     from importlib.util import find_spec
     from pathlib import Path
 
-    found = {"python": platform.python_version()}
+    versions = {"python": platform.python_version()}
     for name, distribution in packages.items():
         try:
-            found[name] = metadata.version(distribution)
+            versions[name] = metadata.version(distribution)
         except metadata.PackageNotFoundError:
-            found[name] = "missing"
+            versions[name] = "missing"
     digest = hashlib.sha256()
-    spec = find_spec(ours)
+    spec = find_spec(own_package)
     for folder in (spec.submodule_search_locations or []) if spec else []:
         walked = os.walk(folder, followlinks=True)  # in a checkout, two packages are symbolic links
-        for path in sorted(Path(place, name) for place, _, names in walked for name in names if name.endswith(".py")):
+        for path in sorted(Path(parent, name) for parent, _, names in walked for name in names if name.endswith(".py")):
             digest.update(path.read_bytes())
-    found["fedsim source digest"] = digest.hexdigest()[:12]
-    return found
+    versions["fedsim source digest"] = digest.hexdigest()[:12]
+    return versions
 
 
 def _copy_for_pickling(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,6 +1,6 @@
-"""The built-in metrics, one module per subject. Each module defines `METRICS`, a tuple of `Metric`.
+"""The built-in metrics, with one module per subject. Each module defines `METRICS`, a tuple of `Metric` objects.
 
-The modules are discovered automatically.
+fedsim discovers the modules automatically.
 """
 
 SUBJECTS = ("attendance", "learning", "fairness", "variance", "lora", "gossip", "traffic", "time")

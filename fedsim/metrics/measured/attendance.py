@@ -1,4 +1,4 @@
-"""Metrics of client participation: how many clients were invited, replied or failed in a round."""
+"""Metrics of client participation: how many clients were selected, replied or failed in a round."""
 
 from __future__ import annotations
 
@@ -8,12 +8,20 @@ CLOCK: Facts = ("clock",)
 
 METRICS = (
     Metric("round", "round", "number of the round; training rounds start at 1"),
-    Metric("cohort_size", "clients", "clients whose update was aggregated", title="cohort"),
-    Metric("client_updates", "clients", "client updates aggregated so far", when=("buffered",)),
-    Metric("empty_round", "0/1", "1 if no client update was aggregated"),
-    Metric("num_invited", "clients", "clients that were selected to train", title="invited clients"),
-    Metric("num_crashed", "clients", "invited clients that failed"),
-    Metric("num_late", "clients", "invited clients that missed the deadline", when=CLOCK),
-    Metric("num_surplus", "clients", "invited clients that replied after enough replies had arrived", when=CLOCK),
-    Metric("num_lost", "clients", "invited clients whose message was lost"),
+    Metric("cohort_size", "clients", "number of clients whose update was aggregated in the round", title="cohort"),
+    Metric("client_updates", "clients", "total number of client updates aggregated so far", when=("buffered",)),
+    Metric("empty_round", "0/1", "1 if no client update was aggregated in the round, otherwise 0"),
+    Metric("num_invited", "clients", "number of clients that were selected to train", title="invited clients"),
+    Metric("num_crashed", "clients", "number of selected clients whose training failed", title="failed clients"),
+    Metric(
+        "num_late", "clients", "number of selected clients that missed the deadline", when=CLOCK, title="late clients"
+    ),
+    Metric(
+        "num_surplus",
+        "clients",
+        "number of selected clients whose update was not used, because enough replies had already arrived",
+        when=CLOCK,
+        title="surplus clients",
+    ),
+    Metric("num_lost", "clients", "number of selected clients whose reply was lost in transit", title="lost replies"),
 )

@@ -1,4 +1,4 @@
-"""Clustered federated learning: the number of server models in use and the quality of each.
+"""Metrics of clustered federated learning: the number of clusters, and the quality of each cluster's model.
 
 Other task metrics are reported per cluster in the same way as accuracy.
 """
@@ -9,11 +9,11 @@ from fedsim.metrics.metric import CLUSTERS, Metric, define_tagged_metric, per_cl
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
-    Metric("num_clusters", "1", "server models that have at least one client in this round", when=CLUSTERS),
+    Metric("num_clusters", "1", "number of clusters (server models) that have at least one client", when=CLUSTERS),
     define_tagged_metric(
         "cluster_loss",
         "1",
-        "test_loss of one server model",
+        "test loss of each cluster's model",
         "lower",
         CLUSTERS,
         title="test loss of each cluster's model",
@@ -21,7 +21,7 @@ METRICS = (
     define_tagged_metric(
         "cluster_distance",
         "norm",
-        "distance of one server model to its clients' optimum",
+        "distance from each cluster's model to the optimum of that cluster's clients",
         "lower",
         CLUSTERS,
         title="distance of each cluster's model to the optimum",

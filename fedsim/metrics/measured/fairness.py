@@ -1,4 +1,7 @@
-"""Per-client accuracy on each client's own data. Other task metrics get the same statistics under their own names."""
+"""Fairness metrics: statistics of the accuracy on each client's own data.
+
+Other task metrics get the same statistics.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,8 @@ METRICS = (
     Metric(
         "num_never_seen",
         "clients",
-        "evaluated clients that have never trained, without the held-out ones",
+        "number of evaluated clients that have never trained, not counting those that are held out of training",
         when=("personal",),
     ),
-    Metric("num_held_out", "clients", "evaluated clients that are held out of training", when=("held_out",)),
+    Metric("num_held_out", "clients", "number of evaluated clients that are held out of training", when=("held_out",)),
 )

@@ -1,4 +1,4 @@
-"""Decentralized (gossip) training: consensus, accuracy and weight variance of the nodes' models."""
+"""Metrics of decentralized (gossip) training, in which each client is a node of a graph and has its own model."""
 
 from __future__ import annotations
 
@@ -7,74 +7,39 @@ from fedsim.metrics.metric import Facts, Metric, define_tagged_metric
 PEERS: Facts = ("peers",)
 NODES: Facts = ("peers", "labels")
 
+
+def _define_accuracy_statistic(suffix: str, statistic: str) -> Metric:
+    meaning = f"{statistic} of the test accuracies of the clients' own models"
+    title = f"test accuracy, {statistic} over nodes"
+    if suffix == "std":
+        return Metric("node_accuracy_std", "1", meaning, "lower", NODES, title=title)
+    return Metric(f"node_accuracy_{suffix}", "1", meaning, "higher", NODES, most=1, title=title)
+
+
+def _define_weight_variance(name: str, moment: str) -> Metric:
+    meaning = f"variance of the weights in each tensor {moment}, averaged over clients"
+    return define_tagged_metric(name, "1", meaning, when=PEERS, title=f"variance of each tensor {moment}")
+
+
 METRICS = (
-    Metric("consensus_distance", "norm^2", "(1/N) sum_i ||x_i - mean||^2 over the nodes' models", "lower", PEERS),
     Metric(
-        "node_accuracy_mean",
-        "1",
-        "mean test accuracy of the nodes' own models",
-        "higher",
-        NODES,
-        most=1,
-        title="test accuracy, mean over nodes",
-    ),
-    Metric(
-        "node_accuracy_std",
-        "1",
-        "standard deviation of the nodes' test accuracies",
+        "consensus_distance",
+        "norm^2",
+        "mean squared distance of the clients' models from their average model",
         "lower",
-        NODES,
-        title="test accuracy, standard deviation over nodes",
+        PEERS,
     ),
-    Metric(
-        "node_accuracy_min",
-        "1",
-        "lowest test accuracy of a node",
-        "higher",
-        NODES,
-        most=1,
-        title="test accuracy, minimum over nodes",
-    ),
-    Metric(
-        "node_accuracy_q10",
-        "1",
-        "10th percentile of the nodes' test accuracies",
-        "higher",
-        NODES,
-        most=1,
-        title="test accuracy, tenth percentile over nodes",
-    ),
-    Metric(
-        "node_accuracy_median",
-        "1",
-        "median test accuracy of the nodes",
-        "higher",
-        NODES,
-        most=1,
-        title="test accuracy, median over nodes",
-    ),
-    Metric(
-        "node_accuracy_q90",
-        "1",
-        "90th percentile of the nodes' test accuracies",
-        "higher",
-        NODES,
-        most=1,
-        title="test accuracy, ninetieth percentile over nodes",
-    ),
-    Metric(
-        "node_accuracy_max",
-        "1",
-        "highest test accuracy of a node",
-        "higher",
-        NODES,
-        most=1,
-        title="test accuracy, maximum over nodes",
-    ),
+    _define_accuracy_statistic("mean", "mean"),
+    _define_accuracy_statistic("std", "standard deviation"),
+    _define_accuracy_statistic("min", "minimum"),
+    _define_accuracy_statistic("q10", "tenth percentile"),
+    _define_accuracy_statistic("median", "median"),
+    _define_accuracy_statistic("q90", "ninetieth percentile"),
+    _define_accuracy_statistic("max", "maximum"),
     Metric(
         "node_loss_mean",
         "1",
-        "mean test loss of the nodes' own models",
+        "mean of the test losses of the clients' own models",
         "lower",
         PEERS,
         title="test loss, mean over nodes",
@@ -82,36 +47,28 @@ METRICS = (
     Metric(
         "spectral_gap",
         "1",
-        "1 minus the second largest eigenvalue modulus of the product of recent mixing matrices, per round",
+        "how fast averaging brings the clients' models together: 1 minus the second largest eigenvalue modulus of the "
+        "product of recent mixing matrices, per round",
         when=PEERS,
         signed=True,
     ),
+    _define_weight_variance("variance_before", "before training"),
+    _define_weight_variance("variance_trained", "after training"),
+    _define_weight_variance("variance_merged", "after merging"),
     define_tagged_metric(
-        "variance_before",
+        "correction_factor",
         "1",
-        "weight variance of a tensor before training",
+        "factor that restores the variance of each tensor's weights after models are merged, averaged over clients",
         when=PEERS,
-        title="variance of each tensor before training",
     ),
     define_tagged_metric(
-        "variance_trained",
+        "correction_factor_max", "1", "largest `correction_factor` of any client in the round", when=PEERS
+    ),
+    Metric(
+        "num_degenerate",
         "1",
-        "weight variance of a tensor after training",
+        "number of tensors whose weights had zero variance after merging, so that it could not be restored",
         when=PEERS,
-        title="variance of each tensor after training",
+        title="tensors with zero variance",
     ),
-    define_tagged_metric(
-        "variance_merged",
-        "1",
-        "weight variance of a tensor after the merge",
-        when=PEERS,
-        title="variance of each tensor after merging",
-    ),
-    define_tagged_metric(
-        "correction_factor", "1", "mean factor that restores a tensor's variance after merging", when=PEERS
-    ),
-    define_tagged_metric(
-        "correction_factor_max", "1", "largest correction factor of any client in the round", when=PEERS
-    ),
-    Metric("num_degenerate", "1", "tensors whose variance could not be restored in this round", when=PEERS),
 )

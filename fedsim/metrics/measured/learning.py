@@ -1,4 +1,4 @@
-"""Training progress: losses, task metrics, and values reported by user code."""
+"""Metrics of training progress: losses, task metrics such as accuracy, and values reported by user code."""
 
 from __future__ import annotations
 
@@ -9,23 +9,26 @@ OPTIMUM: Facts = ("optimum",)
 SERVER: Facts = ("server",)
 
 METRICS = (
-    Metric("train_loss", "1", "mean loss of the cohort's local steps", "lower"),
-    Metric(
-        "test_loss", "1", "loss of the global model on the held-out split (quadratic: the objective itself)", "lower"
-    ),
+    Metric("train_loss", "1", "mean loss during local training, averaged over the round's participants", "lower"),
+    Metric("test_loss", "1", "loss of the global model on the test set; for `quadratic` data, the objective", "lower"),
     *(task_test_metric(cls()) for cls in task.catalogue().values()),
     Metric(
         "distance",
         "norm",
-        "distance of the parameters to the known optimum (quadratic)",
+        "Euclidean distance from the global model to the optimum, which is known for the `quadratic` dataset",
         "lower",
         OPTIMUM,
         title="distance to the optimum",
     ),
-    Metric("params_norm", "norm", "Euclidean norm of the global parameters", when=SERVER),
-    define_tagged_metric("client", "1", "cohort mean of a value that custom local training reports", signed=True),
+    Metric("params_norm", "norm", "Euclidean norm of the global model's parameters", when=SERVER),
     define_tagged_metric(
-        "evaluate", "1", "client evaluation metric aggregated by a Flower app's strategy", signed=True
+        "client", "1", "a value that your own training code reports, averaged over the participants", signed=True
     ),
-    define_tagged_metric("server", "1", "metric from a Flower app's server-side evaluation", signed=True),
+    define_tagged_metric(
+        "evaluate",
+        "1",
+        "a metric that a Flower app evaluates on its clients, as aggregated by its strategy",
+        signed=True,
+    ),
+    define_tagged_metric("server", "1", "a metric that a Flower app evaluates on its server", signed=True),
 )

@@ -1,4 +1,4 @@
-"""Federated LoRA: the error of aggregating the factors, and the probe's values for the factors."""
+"""Metrics of federated LoRA: the error of averaging the factors separately, and their bias and variance."""
 
 from __future__ import annotations
 
@@ -8,15 +8,26 @@ METRICS = (
     Metric(
         "aggregation_error",
         "1",
-        "||P - B* A*|| / ||P|| over all layers: P is the cohort's mean of B_i A_i, and B*, A* are its mean factors",
+        "relative error of averaging the LoRA factors separately, over all layers: ||P - B A|| / ||P||, where P is the "
+        "participants' mean of the products B_i A_i, and B and A are the means of their factors",
         "lower",
         ("server", "lora"),
         title="aggregation error of the LoRA factors",
     ),
     define_tagged_metric(
-        "probe_factor_bias2", "norm^2", "probe_bias2 of the LoRA factors", "lower", ("probe", "lora"), signed=True
+        "probe_factor_bias2",
+        "norm^2",
+        "`probe_bias2`, measured on the LoRA factors",
+        "lower",
+        ("probe", "lora"),
+        signed=True,
     ),
     define_tagged_metric(
-        "probe_factor_variance", "norm^2", "probe_variance of the LoRA factors", "lower", ("probe", "lora"), signed=True
+        "probe_factor_variance",
+        "norm^2",
+        "`probe_variance`, measured on the LoRA factors",
+        "lower",
+        ("probe", "lora"),
+        signed=True,
     ),
 )

@@ -1,4 +1,4 @@
-"""The differential privacy budget that a run has spent."""
+"""The metric for differential privacy: the budget epsilon that a run has spent."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ METRICS = (
     Metric(
         "dp_epsilon",
         "1",
-        "cumulative epsilon at `strategy.dp_delta`; neighboring datasets add or remove one client under Poisson "
-        "sampling, and replace one client under fixed-size sampling",
+        "privacy budget epsilon spent so far, for the delta in `strategy.dp_delta`; neighboring datasets add or remove "
+        "one client under Poisson sampling, and replace one client under fixed-size sampling",
         "lower",
         ("privacy",),
     ),

@@ -5,9 +5,12 @@ from __future__ import annotations
 from fedsim.metrics.metric import Facts, Metric
 
 BUFFERED: Facts = ("buffered",)
+_STALENESS = "staleness of the aggregated updates: the number of server steps since the client received its model"
 
 METRICS = (
-    Metric("staleness_mean", "steps", "mean staleness of the updates in the buffer", when=BUFFERED),
-    Metric("staleness_max", "steps", "largest staleness of an update in the buffer", when=BUFFERED),
-    Metric("model_versions", "models", "earlier model versions that clients in flight still use", when=BUFFERED),
+    Metric("staleness_mean", "steps", f"mean {_STALENESS}", when=BUFFERED),
+    Metric("staleness_max", "steps", f"largest {_STALENESS}", when=BUFFERED),
+    Metric(
+        "model_versions", "models", "number of old model versions on which clients are still training", when=BUFFERED
+    ),
 )

@@ -1,4 +1,4 @@
-"""Communication: between server and clients, between gossip nodes, and inside the engine."""
+"""Communication metrics: between server and clients, between clients in gossip, and between fedsim's processes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,16 @@ METRICS = (
         "simulated uplink traffic: one update from every client that replied",
         title="bytes uploaded by clients",
     ),
-    Metric("messages", "messages", "messages between the engine and its nodes, both ways"),
-    Metric("wire_bytes", "bytes", "bytes of the models and sums sent between the engine and its nodes", when=SERVER),
-    Metric("messages_attempted", "messages", "messages between nodes that were sent", when=PEERS),
-    Metric("messages_dropped", "messages", "messages between nodes that were lost", when=PEERS),
-    Metric("messages_delivered", "messages", "messages between nodes that arrived", when=PEERS),
-    Metric("messages_in_flight", "messages", "messages between nodes that are still in transit", when=PEERS),
-    Metric("bytes_exchanged", "bytes", "bytes sent between nodes", when=PEERS),
+    Metric("messages", "messages", "number of tasks and replies that fedsim exchanges with its client groups"),
+    Metric(
+        "wire_bytes",
+        "bytes",
+        "actual (not simulated) size of the models and update sums that fedsim exchanges with its client groups",
+        when=SERVER,
+    ),
+    Metric("messages_attempted", "messages", "number of models that clients sent to their neighbors", when=PEERS),
+    Metric("messages_dropped", "messages", "number of models that were lost on the way to a neighbor", when=PEERS),
+    Metric("messages_delivered", "messages", "number of models that arrived at a neighbor", when=PEERS),
+    Metric("messages_in_flight", "messages", "number of models that are still on the way to a neighbor", when=PEERS),
+    Metric("bytes_exchanged", "bytes", "simulated traffic between neighboring clients", when=PEERS),
 )

@@ -1,4 +1,4 @@
-"""Variance and bias of the server's update, and the staleness of stored client updates (memories)."""
+"""Metrics of the variance and bias of the server's update, and of the age of the clients' stored updates."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ METRICS = (
     Metric(
         "update_variance",
         "norm^2",
-        "(1/|S|) sum_i ||delta_i - mean||^2 over the cohort",
+        "mean squared distance of the participants' updates from their average update",
         "lower",
         SERVER,
         title="update variance over the cohort",
@@ -30,7 +30,7 @@ METRICS = (
     Metric(
         "memory_age_mean",
         "1",
-        "mean over clients of the rounds since they last took part",
+        "number of rounds since a client last took part, averaged over clients",
         "lower",
         MEMORIES,
         title="age of stored updates, mean",
@@ -46,47 +46,67 @@ METRICS = (
     Metric(
         "memory_drift",
         "norm",
-        "distance between the running mean of the stored updates and the recomputed mean",
+        "rounding error in the server's running mean of the stored updates: its distance from the recomputed mean",
         "lower",
         AUDIT,
     ),
     Metric(
         "control_drift",
         "norm",
-        "largest distance between a correction's running means and the means recomputed from the clients' state",
+        "rounding error in the server's running means of client state, such as SCAFFOLD's control variates: their "
+        "largest distance from the recomputed means",
         "lower",
         CONTROLS,
     ),
     Metric(
         "objective_tv",
         "1",
-        "total variation distance of the effective from the target objective weights",
+        "total variation distance between the clients' shares of the aggregation weight so far and their intended "
+        "weights; 0 means that no client has had too much or too little influence",
         "lower",
         SERVER,
-        title="distance from the target objective",
+        title="bias of the clients' aggregation weights",
     ),
-    Metric("weight_bias", "1", "mean over clients of estimated weight times p_i, minus 1", when=ESTIMATES, signed=True),
+    Metric(
+        "weight_bias",
+        "1",
+        "relative error of the strategy's estimate of 1/p_i, averaged over clients; p_i is the participation "
+        "probability",
+        when=ESTIMATES,
+        signed=True,
+    ),
     Metric(
         "weight_variance",
         "1",
-        "mean over clients of the squared deviation of estimated weight times p_i",
+        "variance over clients of the relative error of the strategy's estimate of 1/p_i",
         "lower",
         ESTIMATES,
     ),
-    Metric("num_cutoffs", "clients", "clients whose participation interval was cut off in this round", when=("told",)),
     Metric(
-        "beta", "1", "weight of the stored updates if the strategy chooses it, averaged over clients", when=("told",)
+        "num_cutoffs",
+        "clients",
+        "number of absent clients whose time since their last participation reached the strategy's `cutoff` in "
+        "the round",
+        when=("told",),
+    ),
+    Metric(
+        "beta",
+        "1",
+        "weight that FedStale chooses automatically for stored updates, averaged over clients",
+        when=("told",),
     ),
     Metric(
         "beta_heuristic",
         "0/1",
-        "1 if beta is heuristic, because participation is not independent Bernoulli with known probabilities",
+        "1 if the automatic `beta` is only a heuristic, because clients do not take part independently with known "
+        "probabilities; otherwise 0",
         when=("told",),
     ),
     define_tagged_metric(
         "probe_bias2",
         "norm^2",
-        "||E v - g||^2 of the update a strategy would apply",
+        "squared bias of a strategy's update v over random cohorts, ||E v - g||^2, where g is the update with "
+        "all clients",
         "lower",
         PROBE,
         signed=True,
@@ -95,21 +115,31 @@ METRICS = (
     define_tagged_metric(
         "probe_variance",
         "norm^2",
-        "E||v - E v||^2 of the update a strategy would apply",
+        "variance of a strategy's update v over random cohorts, E||v - E v||^2",
         "lower",
         PROBE,
         signed=True,
         title="variance of the applied update",
     ),
-    define_tagged_metric("probe_bias2_exact", "norm^2", "closed form of probe_bias2", "lower", PROBE, signed=True),
     define_tagged_metric(
-        "probe_variance_exact", "norm^2", "closed form of probe_variance", "lower", PROBE, signed=True
+        "probe_bias2_exact", "norm^2", "`probe_bias2`, computed exactly from a formula", "lower", PROBE, signed=True
     ),
-    define_tagged_metric("probe_error", "norm^2", "standard error of probe_variance", when=PROBE, signed=True),
+    define_tagged_metric(
+        "probe_variance_exact",
+        "norm^2",
+        "`probe_variance`, computed exactly from a formula",
+        "lower",
+        PROBE,
+        signed=True,
+    ),
+    define_tagged_metric(
+        "probe_error", "norm^2", "standard error of the estimate `probe_variance`", when=PROBE, signed=True
+    ),
     Metric(
         "probe_delay",
         "norm^2",
-        "squared change of the buffer's mean update if its clients had trained from the current model",
+        "squared error caused by staleness: how much the mean of the buffered updates would change if their clients "
+        "had trained from the current model",
         "lower",
         when=("probe", "buffered"),
         column=False,
@@ -117,7 +147,7 @@ METRICS = (
     Metric(
         "probe_full",
         "norm^2",
-        "||g||^2 of the full-participation update g, which is the squared error of a zero update",
+        "squared norm of the update with all clients; it gives the scale for `probe_bias2` and `probe_variance`",
         when=PROBE,
         column=False,
     ),

@@ -1,1 +1,1 @@
-"""Sinks receive the events of a run and write them to a terminal, a service or an experiment tracker."""
+"""Sinks, which receive the events of a run and write them to a terminal, a service or an experiment tracker."""

@@ -1,4 +1,7 @@
-"""The base class of sinks. Each sink runs in its own thread, so it cannot slow down or stop a run."""
+"""The base class of sinks, which are destinations for a run's metrics and other events.
+
+Each sink runs in its own thread, so it cannot slow down or stop a run.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,9 @@ from fedsim.metrics.events import Event
 
 
 class Sink(ABC):
-    """Receives the events of a run in order. All methods except `rescue` are called from the same thread.
+    """A destination for metrics, which receives the events of a run in order. Subclasses implement `write`.
+
+    All methods except `rescue` are called from the same thread.
 
     If a method raises, fedsim logs one warning and stops using the sink. A sink that must not lose events has to catch
     its errors and buffer the events itself.
@@ -28,41 +33,44 @@ class Sink(ABC):
 
     @abstractmethod
     def write(self, events: Sequence[Event]) -> None:
-        """Process a batch of one or more events."""
+        """Write a batch of one or more events of the run to this sink's destination."""
 
     def tick(self) -> None:  # noqa: B027 - optional for subclasses
-        """Do deferred work, such as retries. Called after each batch, and about once a second when idle."""
+        """Do deferred work, such as retries. fedsim calls this after each batch, and about once a second when idle."""
 
     def close(self) -> None:  # noqa: B027
-        """Release resources. No events follow."""
+        """Release the sink's files and connections. fedsim calls this once, after the run's last event."""
 
     def rescue(self, events: Sequence[Event]) -> None:  # noqa: B027
-        """Save the events that are undelivered because `write` hangs. Called at the end, from another thread."""
+        """Save events that were not delivered because `write` hangs.
+
+        fedsim calls this at the end, from another thread.
+        """
 
 
 class _SinkAdapter(Sink):
-    def __init__(self, part: Any) -> None:
-        self.part = part
-        self.interval_s = getattr(part, "interval_s", Sink.interval_s)
-        self.patience_s = getattr(part, "patience_s", Sink.patience_s)
+    def __init__(self, target: Any) -> None:
+        self.target = target
+        self.interval_s = getattr(target, "interval_s", Sink.interval_s)
+        self.patience_s = getattr(target, "patience_s", Sink.patience_s)
         for name in ("tick", "close", "rescue"):
-            if hasattr(part, name):
-                setattr(self, name, getattr(part, name))
+            if hasattr(target, name):
+                setattr(self, name, getattr(target, name))
 
     @property
     def called(self) -> str:
-        return type(self.part).__name__
+        return type(self.target).__name__
 
     def write(self, events: Sequence[Event]) -> None:
-        self.part.write(events)
+        self.target.write(events)
 
 
-def wrap_as_sink(part: Any) -> Sink:
-    """Wrap any object with a `write` method as a sink.
+def wrap_as_sink(target: Any) -> Sink:
+    """Wrap any object that has a method `write(events)` as a `Sink`, so that it can receive a run's events.
 
     >>> class Mine:
     ...     def write(self, events): ...
     >>> wrap_as_sink(Mine()).interval_s, wrap_as_sink(Mine()).close()
     (0.25, None)
     """
-    return part if isinstance(part, Sink) else _SinkAdapter(part)
+    return target if isinstance(target, Sink) else _SinkAdapter(target)

@@ -35,7 +35,7 @@ _DETAIL_IF_PRIVATE = re.compile(r"(client|last_seen)_.+_p[0-9]+|(personal|last_s
 
 
 class ConsoleSink(Sink):
-    """Prints one run to a rich console.
+    """Prints a run's progress and final results to the terminal.
 
     On a terminal, the progress line is updated in place and cut to the terminal's width. Otherwise a line is printed
     for the first round, for each evaluated round, and at most once a second for other rounds.
@@ -45,12 +45,12 @@ class ConsoleSink(Sink):
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._live = console.is_terminal and not console.is_dumb_terminal
+        self._is_terminal = console.is_terminal and not console.is_dumb_terminal
         self._start: RunStarted | None = None
         self._trained: dict[int, Mapping[str, float]] = {}  # training metrics of rounds that await evaluation
-        self._tested: Mapping[str, float] = {}
+        self._evaluated: Mapping[str, float] = {}
         self._latest: Mapping[str, float] = {}
-        self._done: list[tuple[int, float]] = []  # (round, time) of the first and the latest round
+        self._round_times: list[tuple[int, float]] = []  # (round, time) of the first and the latest round
         self._printed = (0, float("-inf"))
         self._client_notices = 0
         self._line_shown = False
@@ -63,37 +63,37 @@ class ConsoleSink(Sink):
                     self._start = event
                     self._print_line(format_header(event), "bold")
                 case RoundDone():
-                    self._on_round(event)
+                    self._handle_round(event)
                 case Evaluated():
                     self._handle_evaluation(event)
                 case Notice():
                     self._handle_notice(event)
                 case RolledBack():
-                    self._done.clear()
+                    self._round_times.clear()
                     self._trained.clear()
                     self._printed = (min(self._printed[0], event.round), float("-inf"))
                 case RunEnded():
                     self._handle_end(event)
-        if self._live and self._done:
+        if self._is_terminal and self._round_times:
             self._show_progress()
 
     def close(self) -> None:
-        """Erase the progress line."""
+        """Erase the progress line from the terminal."""
         self._erase_progress()
 
-    def _on_round(self, event: RoundDone) -> None:
+    def _handle_round(self, event: RoundDone) -> None:
         self._trained[event.round] = self._latest = event.values
         while len(self._trained) > KEPT:
             del self._trained[next(iter(self._trained))]
-        self._done = [*self._done[:1], (event.round, event.wall_time)]
-        if not self._live and event.wall_time - self._printed[1] >= 1.0:
+        self._round_times = [*self._round_times[:1], (event.round, event.wall_time)]
+        if not self._is_terminal and event.wall_time - self._printed[1] >= 1.0:
             self._print_round(event, event.values)
 
     def _handle_evaluation(self, event: Evaluated) -> None:
-        self._tested = event.values
+        self._evaluated = event.values
         trained = self._trained.get(event.round, {})
         self._trained = {round: values for round, values in self._trained.items() if round > event.round}
-        if not self._live:
+        if not self._is_terminal:
             self._print_round(event, {**trained, **event.values})
 
     def _print_round(self, event: RoundDone | Evaluated, values: Mapping[str, float]) -> None:
@@ -119,8 +119,8 @@ class ConsoleSink(Sink):
         ):
             if name in values:
                 parts[name] = f"{get_display_name(name)} {values[name]:{form}}"
-        if len(self._done) == 2:
-            (first, began), (reached, now) = self._done
+        if len(self._round_times) == 2:
+            (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
                 rate = (reached - first) / (now - began)
                 parts["rate"] = f"{rate:.3g} rounds/s"
@@ -129,15 +129,15 @@ class ConsoleSink(Sink):
         return parts
 
     def _show_progress(self) -> None:
-        latest = self._done[-1][0]
-        parts = self._build_progress_parts(latest, {**self._latest, **self._tested})
+        latest = self._round_times[-1][0]
+        parts = self._build_progress_parts(latest, {**self._latest, **self._evaluated})
         width = self._console.width - 1  # some terminals wrap when the last column is used
-        kept: list[str] = []
+        shown: list[str] = []
         for name in PRIORITY:
-            if name in parts and sum(len(parts[k]) + 2 for k in (*kept, name)) - 2 <= width:
-                kept.append(name)
+            if name in parts and sum(len(parts[k]) + 2 for k in (*shown, name)) - 2 <= width:
+                shown.append(name)
         self._erase_progress()
-        line = "  ".join(text for name, text in parts.items() if name in kept)
+        line = "  ".join(text for name, text in parts.items() if name in shown)
         self._console.print(line[:width], end="", highlight=False, markup=False, soft_wrap=True)
         self._line_shown = True
 
@@ -154,9 +154,9 @@ class ConsoleSink(Sink):
             self._client_notices += 1
             if self._client_notices > CLIENT_NOTICES:
                 return
-        about = f" client {event.client}" if event.client is not None else f" {event.host}" if event.host else ""
-        first = event.text.strip().splitlines()[-1:] or [""]
-        self._print_line(f"round {event.round}:{about} {event.kind}: {first[0]}", "yellow")
+        subject = f" client {event.client}" if event.client is not None else f" {event.host}" if event.host else ""
+        last_line = event.text.strip().splitlines()[-1:] or [""]
+        self._print_line(f"round {event.round}:{subject} {event.kind}: {last_line[0]}", "yellow")
         if self._client_notices == CLIENT_NOTICES and event.client is not None:
             self._print_line("further notices about clients are saved in the store but not printed", "yellow")
 
@@ -169,7 +169,7 @@ class ConsoleSink(Sink):
             return
         for line in format_result(self._start, event, self._client_notices, self._latest):
             self._print_line(line, "bold" if not line.startswith(" ") else "")
-        self._done.clear()
+        self._round_times.clear()
 
     def _print_line(self, line: str, style: str) -> None:
         self._erase_progress()
@@ -200,8 +200,8 @@ def format_result(
         get_display_name(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals
     }
     if staleness := end.summary.get("staleness"):
-        median, high, most = (staleness["percentiles"][place] for place in (50, 95, 100))
-        table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {most}"
+        median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
+        table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"
     timing = _select_numbers(end.summary.get("timing", {}))
     if "round_s_median" in timing:
         table["round time, median"] = f"{timing['round_s_median'] * 1000:.3g} ms"
@@ -216,9 +216,9 @@ def format_result(
     if start:
         table["run"] = "  ".join(filter(None, (start.run, start.scenario_hash[:8], start.name.replace("\n", " "))))
     if start and start.folder:
-        table["files"] = _short_path(start.folder)
+        table["files"] = _shorten_path(start.folder)
     if start and start.store:
-        table["store"] = _short_path(start.store)
+        table["store"] = _shorten_path(start.store)
     width = max(map(len, table), default=0)
     if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten(table["run"], COLUMNS - len("    ") - width)
@@ -226,7 +226,7 @@ def format_result(
 
 
 def shorten(text: str, width: int) -> str:
-    """Cut a text to a number of columns.
+    """Shorten a text to at most `width` characters, and end it with "..." if it was cut.
 
     >>> shorten("digits", 6), shorten("digits", 5)
     ('digits', 'di...')
@@ -234,14 +234,14 @@ def shorten(text: str, width: int) -> str:
     return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
-def _short_path(place: str) -> str:
+def _shorten_path(path: str) -> str:
     """Return a path relative to the working directory if it is inside that directory."""
-    return os.path.relpath(place) if os.path.isabs(place) and Path(place).is_relative_to(Path.cwd()) else place
+    return os.path.relpath(path) if os.path.isabs(path) and Path(path).is_relative_to(Path.cwd()) else path
 
 
 def _select_numbers(values: Any) -> dict[str, float]:
-    found = values.items() if isinstance(values, Mapping) else ()
-    return {name: value for name, value in found if isinstance(value, int | float) and name != "round"}
+    items = values.items() if isinstance(values, Mapping) else ()
+    return {name: value for name, value in items if isinstance(value, int | float) and name != "round"}
 
 
 def format_duration(seconds: float) -> str:

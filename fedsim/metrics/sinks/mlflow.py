@@ -35,7 +35,7 @@ _RETRY_S = 10.0
 
 @dataclass(frozen=True, kw_only=True)
 class Mlflow:
-    """Log to MLflow, under the run's name, with the scenario's settings as parameters and the tag `fedsim.run`."""
+    """Log metrics to MLflow under the run's name, with its settings as parameters and the tag `fedsim.run`."""
 
     kind: Literal["mlflow"] = "mlflow"
     experiment: str = "fedsim"
@@ -100,7 +100,7 @@ class MlflowSink(Sink):
         self._client = client
 
     def write(self, events: Sequence[Event]) -> None:
-        """Log a batch of events. A resumed run continues in its existing MLflow run."""
+        """Send the metrics in a batch of events to MLflow. A resumed run continues in its existing MLflow run."""
         from mlflow.entities import Metric
 
         for event in events:
@@ -147,9 +147,9 @@ class MlflowSink(Sink):
 
         if self._client is None:
             self.connect()
-        found = self._client.search_runs([self._experiment_id], f"tags.`fedsim.run` = '{event.run}'", max_results=1)
-        if found:
-            run = found[0]
+        existing = self._client.search_runs([self._experiment_id], f"tags.`fedsim.run` = '{event.run}'", max_results=1)
+        if existing:
+            run = existing[0]
             self._client.update_run(run.info.run_id, status="RUNNING")
         else:
             run = self._client.create_run(self._experiment_id, run_name=event.name, tags={"fedsim.run": event.run})
@@ -203,15 +203,15 @@ def _prepare_database(uri: str) -> Iterator[None]:
 
     file = Path(os.path.realpath(str(make_url(uri).database)))
     file.parent.mkdir(parents=True, exist_ok=True)
-    with open(file.with_name(f".{file.name}.lock"), "ab") as guard:
-        _wait_for_lock(guard.fileno())
+    with open(file.with_name(f".{file.name}.lock"), "ab") as lock_handle:
+        _wait_for_lock(lock_handle.fileno())
         if _is_empty(file):
             with tempfile.TemporaryDirectory(
                 prefix=f".{file.name}-", dir=file.parent, ignore_cleanup_errors=True
-            ) as at:
-                MlflowClient(f"{_SQLITE}{at}/new.db").get_experiment_by_name("Default")
+            ) as temporary:
+                MlflowClient(f"{_SQLITE}{temporary}/new.db").get_experiment_by_name("Default")
                 if _is_empty(file):  # on a file system without locks, another run may have been faster
-                    os.replace(f"{at}/new.db", file)
+                    os.replace(f"{temporary}/new.db", file)
         yield
 
 

@@ -1,4 +1,4 @@
-"""Send events to `fedsim serve` on another machine, with the same delivery guarantees as for the store."""
+"""Send a run's events over HTTP to `fedsim serve` on another machine. Each event is recorded exactly once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NEVER = (400, 413, 422)
 
 
 class HttpStatusError(Exception):
-    """The service responded with an error status."""
+    """The `fedsim serve` service responded to a request with an HTTP error status."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"the server answered {status}: {text}")
@@ -58,10 +58,10 @@ class HttpSink(SpoolingSink):
         return f"the service {self._parts.scheme}://{self._parts.netloc}"
 
     def _deliver_events(self, events: Sequence[Event]) -> None:
-        first = self._connection is None
+        is_new_connection = self._connection is None
         self._send(events)
-        if first:  # the service is reachable (again), so the spools of killed runs can be delivered too
-            self._deliver_others(self._send)
+        if is_new_connection:  # the service is reachable (again), so the spools of killed runs can be delivered too
+            self._deliver_abandoned_spools(self._send)
 
     def _send(self, events: Sequence[Event]) -> None:
         for batch in split_into_batches(events):
@@ -80,9 +80,9 @@ class HttpSink(SpoolingSink):
             except HttpStatusError as error:
                 if error.status not in NEVER:
                     raise
-                aside = self._spool.path.with_suffix(".refused")
-                log.warning("%s rejected an event (%s); the event is saved in %s", self, error, aside)
-                with open(aside, "a", encoding="utf-8") as file:
+                rejected_file = self._spool.path.with_suffix(".refused")
+                log.warning("%s rejected an event (%s); the event is saved in %s", self, error, rejected_file)
+                with open(rejected_file, "a", encoding="utf-8") as file:
                     file.write(f"{text}\n")
 
     def _close_connection(self) -> None:
@@ -113,47 +113,52 @@ class HttpSink(SpoolingSink):
         if self._connection is None:
             self._connection = _create_connection(self._parts, self._timeout_s)
         self._connection.request("POST", self._parts.path.rstrip("/") + PATH, body, headers)
-        answer = self._connection.getresponse()
-        return answer.status, answer.read(2_000).decode("utf-8", "replace")
+        response = self._connection.getresponse()
+        return response.status, response.read(2_000).decode("utf-8", "replace")
 
 
 def parse_address(url: str) -> SplitResult:
-    """Parse a service's address. Raises ScenarioError unless it has the form http(s)://HOST[:PORT][/PREFIX]."""
+    """Parse the URL of a `fedsim serve` service. Raise ScenarioError unless it is http(s)://HOST[:PORT][/PREFIX]."""
     try:
         parts = urlsplit(url)
-        good = parts.scheme in ("http", "https") and bool(parts.hostname) and (parts.port is None or parts.port > 0)
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and (parts.port is None or parts.port > 0)
     except ValueError:
-        good = False
-    if not good or parts.username or parts.query or parts.fragment or not url.isprintable() or " " in url:
+        is_valid = False
+    if not is_valid or parts.username or parts.query or parts.fragment or not url.isprintable() or " " in url:
         raise ScenarioError(f"metrics.service: {url!r} is not a valid address; use http://HOST:PORT")
     return parts
 
 
 def read_token(token_env: str | None) -> str | None:
-    """Return the token in an environment variable. Raises ScenarioError if it is unset or invalid."""
+    """Read the access token for `fedsim serve` from an environment variable.
+
+    Raise ScenarioError if unset or invalid.
+    """
     if token_env is None:
         return None
     token = os.environ.get(token_env, "").strip()
     if not token:
-        raise ScenarioError(f"metrics.token_env: the environment variable {token_env} is not set")
+        raise ScenarioError(
+            f"metrics.token_env: the environment variable {token_env} is not set; set it to the service's token"
+        )
     if not (token.isascii() and token.isprintable()):
         raise ScenarioError(f"metrics.token_env: the token in {token_env} must be printable ASCII")
     return token
 
 
 def split_into_batches(events: Sequence[Event]) -> Iterator[list[str]]:
-    """Yield the events in order, as batches of JSON strings within BATCH_BYTES and BATCH_EVENTS."""
-    waiting: list[str] = []
+    """Encode events as JSON and yield them in order, in batches that are small enough for one HTTP request."""
+    batch: list[str] = []
     size = 0
     for event in events:
         text = to_json(event)
-        if waiting and (size + len(text) > BATCH_BYTES or len(waiting) == BATCH_EVENTS):
-            yield waiting
-            waiting, size = [], 0
-        waiting.append(text)
+        if batch and (size + len(text) > BATCH_BYTES or len(batch) == BATCH_EVENTS):
+            yield batch
+            batch, size = [], 0
+        batch.append(text)
         size += len(text) + 1  # and a comma
-    if waiting:
-        yield waiting
+    if batch:
+        yield batch
 
 
 def _extract_detail(text: str) -> str:

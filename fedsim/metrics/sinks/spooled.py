@@ -1,4 +1,4 @@
-"""The base class of sinks that must not lose events. Undelivered events wait in a spool file and are retried.
+"""The base class of sinks that must not lose events. They buffer undelivered events in a file (the spool) and retry.
 
 Order is preserved: while the spool holds events, new events are appended to it. The receiver writes idempotently, so
 each event takes effect exactly once, across retries, crashes and resumes.
@@ -22,24 +22,24 @@ FIRST_RETRY_S, LAST_RETRY_S = 0.5, 30.0
 
 
 class UnwelcomeError(Exception):
-    """The receiver permanently rejects events from this sender."""
+    """The service permanently rejects this sender's events, for example because another token owns the run."""
 
 
 class SpoolingSink(Sink):
-    """A sink that buffers events in a spool file whenever its `_deliver_events` method raises an exception.
+    """A sink that saves events in a local file (the spool) while their destination is unavailable, and retries later.
 
-    A failure causes one warning and no exception. `place` is the receiver's address. It is written to the spool file,
-    so that another process can deliver the events of a killed run to the right receiver.
+    A failure causes one warning and no exception. `address` is the destination's address. It is written to the spool,
+    so that another process can deliver the events of a killed run to the right destination.
     """
 
-    def __init__(self, spool: str | Path, place: str) -> None:
-        self._spool = Spool(spool, place)
-        self._place = place
-        self._held: list[Event] = []
+    def __init__(self, spool: str | Path, address: str) -> None:
+        self._spool = Spool(spool, address)
+        self._address = address
+        self._pending: list[Event] = []
         self._retry_at = 0.0
         self._wait_s = FIRST_RETRY_S
         self._warned = False
-        self._unwelcome = False
+        self._is_rejected = False
 
     @abstractmethod
     def _deliver_events(self, events: Sequence[Event]) -> None:
@@ -51,27 +51,30 @@ class SpoolingSink(Sink):
 
     @abstractmethod
     def __str__(self) -> str:
-        """Return the name of the receiver for warnings."""
+        """Return the name of the database or service, for warnings."""
 
     def write(self, events: Sequence[Event]) -> None:
-        """Deliver events to the receiver, or else to the spool. If both fail, keep them in memory."""
-        self._held.extend(events)
+        """Send events to the database or service, or else save them in the spool file.
+
+        If both fail, keep them in memory.
+        """
+        self._pending.extend(events)
         if self._spool.has_undelivered_events or not self._try_delivery():
-            self._spool_held_events()
+            self._spool_pending_events()
 
     def tick(self) -> None:
         """Retry undelivered events, with exponential backoff."""
-        if (self._spool.has_undelivered_events or self._held) and time.monotonic() >= self._retry_at:
+        if (self._spool.has_undelivered_events or self._pending) and time.monotonic() >= self._retry_at:
             self._deliver_spool()
 
     def close(self) -> None:
         """Try once more to deliver the remaining events, and warn if that fails."""
         self._retry_at = 0.0  # ignore the backoff for the last attempt
-        if self._spool.has_undelivered_events or self._held:
+        if self._spool.has_undelivered_events or self._pending:
             self._deliver_spool()
-        if self._held:
-            log.warning("%d events could not be written to %s or to %s", len(self._held), self, self._spool.path)
-        elif self._spool.has_undelivered_events and not self._unwelcome:
+        if self._pending:
+            log.warning("%d events could not be written to %s or to %s", len(self._pending), self, self._spool.path)
+        elif self._spool.has_undelivered_events and not self._is_rejected:
             log.warning(
                 "%s holds events that %s did not receive; the next run will deliver them", self._spool.path, self
             )
@@ -79,37 +82,37 @@ class SpoolingSink(Sink):
         self._close_connection()
 
     def rescue(self, events: Sequence[Event]) -> None:
-        """Append to the spool the events that a hanging receiver did not acknowledge."""
+        """Save events in the spool file because the database or service hangs and has not acknowledged them."""
         self._spool.append(events)
 
     def _try_delivery(self) -> bool:
         if time.monotonic() < self._retry_at:
             return False
         try:
-            self._deliver_events(self._held)
+            self._deliver_events(self._pending)
         except Exception as error:  # no database or network error may stop the run
             self._record_failure(error)
             return False
-        self._held.clear()
+        self._pending.clear()
         self._reset_backoff()
         return True
 
-    def _spool_held_events(self) -> None:
-        if not self._held:
+    def _spool_pending_events(self) -> None:
+        if not self._pending:
             return
         try:
-            self._spool.append(self._held)
+            self._spool.append(self._pending)
         except OSError as error:
             log.debug("%s: %s", self._spool.path, error)  # still in memory; the next write or tick tries again
         else:
-            self._held.clear()
+            self._pending.clear()
 
     def _deliver_spool(self) -> None:
         if not self._spool.has_undelivered_events:
             if not self._try_delivery():
-                self._spool_held_events()
+                self._spool_pending_events()
             return
-        self._spool_held_events()
+        self._spool_pending_events()
         try:
             self._spool.deliver(self._deliver_events)
         except Exception as error:
@@ -117,18 +120,18 @@ class SpoolingSink(Sink):
         else:
             self._reset_backoff()
 
-    def _deliver_others(self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None) -> None:
+    def _deliver_abandoned_spools(self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None) -> None:
         """Deliver the spool files that other runs left behind for the same database or service.
 
         The search covers the run folders and study folders next to this run's folder and in the folder `receiver`.
         """
         own = self._spool.path.absolute()
-        places = {own.parent.parent, receiver or own.parent.parent}
-        found = {path for place in places for runs in ("*", "*/*") for path in place.glob(f"{runs}/{own.name}")}
-        for path in sorted(found - {own}):
+        folders = {own.parent.parent, receiver or own.parent.parent}
+        spools = {path for folder in folders for runs in ("*", "*/*") for path in folder.glob(f"{runs}/{own.name}")}
+        for path in sorted(spools - {own}):
             other = Spool(path)
             try:
-                if other.read_target_address() == self._place:
+                if other.read_target_address() == self._address:
                     other.deliver(write)
             except Exception as error:  # the spool belongs to a running process, or is not readable
                 log.debug("%s: %s", path, error)
@@ -137,8 +140,8 @@ class SpoolingSink(Sink):
 
     def _record_failure(self, error: Exception) -> None:
         self._close_connection()
-        is_new = not self._warned or (isinstance(error, UnwelcomeError) and not self._unwelcome)
-        self._unwelcome = self._unwelcome or isinstance(error, UnwelcomeError)
+        is_new = not self._warned or (isinstance(error, UnwelcomeError) and not self._is_rejected)
+        self._is_rejected = self._is_rejected or isinstance(error, UnwelcomeError)
         self._retry_at = time.monotonic() + self._wait_s
         self._wait_s = min(2 * self._wait_s, LAST_RETRY_S)
         # `orig` is the driver's message, without the SQL statement that SQLAlchemy adds.

@@ -25,7 +25,10 @@ class TensorBoard:
     """A folder for the event files, with one subfolder per run. The default is `tensorboard` in the run folder."""
 
     def open(self, run_folder: Path) -> Sink:
-        """Return the sink for one run. Raises ScenarioError if tensorboardX is not installed."""
+        """Return a sink that writes one run's metrics for TensorBoard.
+
+        Raise ScenarioError if tensorboardX is missing.
+        """
         if find_spec("tensorboardX") is None:
             raise ScenarioError("metrics.sinks: tensorboard needs the package tensorboardX: pip install tensorboardX")
         if self.folder is None:
@@ -46,17 +49,17 @@ class TensorBoardSink(Sink):
         self._name = name
         self._writer: Any = None
         self._files = 0
-        self._again = 0
+        self._rollback_round = 0
         """The round of the last rollback. Rounds up to this one may be reported again."""
 
     def write(self, events: Sequence[Event]) -> None:
         """Write scalars, which reach the disk within 2 s. A rollback makes TensorBoard discard the later rounds."""
         for event in events:
             if isinstance(event, RolledBack):
-                self._again = event.round
+                self._rollback_round = event.round
                 self._open_writer(event.run, purge_step=event.round + 1)
-            elif isinstance(event, RoundDone) and event.round <= self._again:
-                self._again = 0
+            elif isinstance(event, RoundDone) and event.round <= self._rollback_round:
+                self._rollback_round = 0
                 self._open_writer(event.run, purge_step=event.round)
             elif self._writer is None:
                 self._open_writer(event.run)
@@ -79,7 +82,7 @@ class TensorBoardSink(Sink):
         self._writer = SummaryWriter(str(folder), flush_secs=2, filename_suffix=suffix, **options)
 
     def close(self) -> None:
-        """Close the event file."""
+        """Flush and close the TensorBoard event file."""
         if self._writer is not None:
             self._writer.close()
             self._writer = None

@@ -1,4 +1,4 @@
-"""Helpers that the sinks for experiment trackers share."""
+"""Helpers for logging to experiment trackers such as MLflow and Weights & Biases."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ CONNECT_TIMEOUT_S = 10.0
 
 
 def check_before_training(check: Callable[[], object], run_folder: Path) -> None:
-    """Call `check`, which raises ScenarioError if a sink cannot work. For a resumed run, only log a warning.
+    """Run a check that a tracker or database is usable. A failure stops a new run, but only warns for a resumed run.
 
-    A tracker that has gone away must not prevent a run from being resumed.
+    `check` raises ScenarioError on failure. A tracker that no longer exists must not prevent a run from being resumed.
     """
     try:
         check()

@@ -31,7 +31,7 @@ class Wandb:
     W&B's own: the variable WANDB_MODE, or else online."""
 
     def open(self, run_folder: Path) -> Sink:
-        """Return the sink for one run.
+        """Return a sink that logs one run's metrics to Weights & Biases.
 
         Raises
         ------
@@ -61,7 +61,7 @@ class Wandb:
 
 
 class WandbSink(Sink):
-    """Logs each metric against `round`. A tagged metric `name.tag` is logged as `name/tag`."""
+    """Logs each metric to Weights & Biases, with `round` as the step. The name `name.tag` is logged as `name/tag`."""
 
     interval_s = 1.0
     patience_s = 120.0  # finishing a run uploads its remaining data
@@ -72,7 +72,7 @@ class WandbSink(Sink):
         self._exit_code = 1  # until the run reports how it ended
 
     def write(self, events: Sequence[Event]) -> None:
-        """Log a batch of events. Rounds that are repeated after a rollback are logged again."""
+        """Log the metrics in a batch of events to W&B. Rounds that are repeated after a rollback are logged again."""
         for event in events:
             if isinstance(event, RunStarted):
                 self._start_run(event)

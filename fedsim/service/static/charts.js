@@ -1,18 +1,17 @@
 // Plotly charts in the colors of the current theme. Plotly is loaded when the first chart is drawn.
-import { h, save } from "./dom.js";
+import { h, downloadFile } from "./dom.js";
 
-const COLOURS = 8; // defined in look.css for both themes; curves also differ in their dash pattern
+const COLORS = 8; // defined in look.css for both themes; curves also differ in their dash pattern
 const DASHES = ["solid", "dash", "dot", "dashdot", "longdash", "longdashdot", "solid", "dash"];
-const drawn = new Set();
+const charts = new Set();
 let loading = null;
 
-export const isDark = () => document.documentElement.dataset.theme === "dark";
-export const colour = (k) => token(`--c${k % COLOURS}`);
+export const color = (k) => cssVariable(`--c${k % COLORS}`);
 export const dash = (k) => DASHES[(k + 3 * Math.floor(k / DASHES.length)) % DASHES.length];
-export const token = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
-export const safe = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
+export const cssVariable = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+export const escapeLabel = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
 
-export function faint(hex, opacity) {
+export function withOpacity(hex, opacity) {
   const parts = [1, 3, 5].map((k) => parseInt(hex.slice(k, k + 2), 16));
   return `rgba(${parts.join(",")},${opacity})`;
 }
@@ -27,13 +26,13 @@ function plotly() {
   return loading;
 }
 
-export function redrawAll() {
-  for (const chart of drawn) chart.refresh();
+export function redrawCharts() {
+  for (const chart of charts) chart.refresh();
 }
 
-export function forgetAll() {
-  for (const chart of drawn) if (window.Plotly) window.Plotly.purge(chart.plot);
-  drawn.clear();
+export function destroyCharts() {
+  for (const chart of charts) if (window.Plotly) window.Plotly.purge(chart.plot);
+  charts.clear();
 }
 
 // A card with one chart. `make()` returns {traces, layout} and is called again when the data or the theme changes.
@@ -44,12 +43,12 @@ export class Chart {
     this.busy = false;
     this.plot = h("div", { className: "plot", role: "img", "aria-label": `Chart: ${title}` });
     const scale = log !== null && h("button", { type: "button", "aria-pressed": String(this.log), title: "Logarithmic axis", onclick: () => this.toggle(scale) }, "log");
-    const table = rows && h("button", { type: "button", title: "Download the data as CSV", onclick: () => save(`${file}.csv`, csv(rows())) }, "CSV");
+    const table = rows && h("button", { type: "button", title: "Download the data as CSV", onclick: () => downloadFile(`${file}.csv`, csv(rows())) }, "CSV");
     const picture = h("button", { type: "button", title: "Download the chart as PNG", onclick: () => this.download(file) }, "PNG");
     this.heading = h("h2", {}, title);
     this.hint = h("p", { className: "hint" }, hint ?? "");
     this.node = h("section", { className: `card panel ${className}`, "aria-label": title }, h("header", {}, this.heading, h("div", { className: "tools" }, scale, table, picture)), this.hint, this.plot);
-    drawn.add(this);
+    charts.add(this);
   }
 
   toggle(button) {
@@ -59,19 +58,19 @@ export class Chart {
   }
 
   async refresh() {
-    if (this.busy) return void (this.again = true);
+    if (this.busy) return void (this.needsRefresh = true);
     this.busy = true;
     try {
       const Plotly = await plotly();
-      if (!drawn.has(this)) return;
+      if (!charts.has(this)) return;
       const { traces, layout = {} } = this.make();
-      if (this.log) traces.forEach(positive);
+      if (this.log) traces.forEach(hideNonPositive);
       await Plotly.react(this.plot, traces, this.layout(layout, traces), { displayModeBar: false, responsive: true });
     } finally {
       this.busy = false;
     }
-    if (this.again) {
-      this.again = false;
+    if (this.needsRefresh) {
+      this.needsRefresh = false;
       await this.refresh();
     }
   }
@@ -80,14 +79,14 @@ export class Chart {
     const below = LEGEND_ROW * legendRows(traces, this.plot.clientWidth);
     this.plot.style.marginBottom = below ? "0" : "";
     this.plot.style.height = below > LEGEND_ROW ? `calc(var(--plot) + ${below - LEGEND_ROW}px)` : "";
-    const axis = { gridcolor: token("--grid"), linecolor: token("--line"), zerolinecolor: token("--line"), automargin: true, ticks: "", fixedrange: window.innerWidth < 720 };
+    const axis = { gridcolor: cssVariable("--grid"), linecolor: cssVariable("--line"), zerolinecolor: cssVariable("--line"), automargin: true, ticks: "", fixedrange: window.innerWidth < 720 };
     return {
-      paper_bgcolor: token("--card"),
-      plot_bgcolor: token("--card"),
-      font: { family: "system-ui, sans-serif", size: 12, color: token("--ink") },
+      paper_bgcolor: cssVariable("--card"),
+      plot_bgcolor: cssVariable("--card"),
+      font: { family: "system-ui, sans-serif", size: 12, color: cssVariable("--ink") },
       margin: { l: 44, r: 12, t: 10, b: 36 + below },
       hovermode: "x unified",
-      hoverlabel: { bgcolor: token("--card"), bordercolor: token("--line"), font: { color: token("--ink") } },
+      hoverlabel: { bgcolor: cssVariable("--card"), bordercolor: cssVariable("--line"), font: { color: cssVariable("--ink") } },
       legend: { orientation: "h", yref: "container", y: 0, yanchor: "bottom", x: 0, font: { size: 12 } },
       uirevision: this.log ? "log" : "linear",
       ...rest,
@@ -113,10 +112,10 @@ function legendRows(traces, width) {
 }
 
 // A log axis cannot show values <= 0. Lines get a gap there, and bands are clipped at their smallest positive value.
-function positive(trace) {
+function hideNonPositive(trace) {
   if (!trace.y || trace.type === "bar") return;
-  const least = Math.min(...trace.y.filter((value) => value > 0));
-  trace.y = trace.y.map((value) => (value > 0 ? value : trace.fill ? least : null));
+  const smallest = Math.min(...trace.y.filter((value) => value > 0));
+  trace.y = trace.y.map((value) => (value > 0 ? value : trace.fill ? smallest : null));
 }
 
 function logAxis(traces) {
@@ -137,15 +136,15 @@ function csv(rows) {
 
 export function line(x, y, name, k, more = {}) {
   const few = x.length <= 3;
-  return { x, y, name: safe(name), mode: few ? "lines+markers" : "lines", line: { color: colour(k), width: 2, dash: dash(k) }, hovertemplate: "%{y:.5g}", ...more };
+  return { x, y, name: escapeLabel(name), mode: few ? "lines+markers" : "lines", line: { color: color(k), width: 2, dash: dash(k) }, hovertemplate: "%{y:.5g}", ...more };
 }
 
 export function band(x, low, high, k, more = {}) {
-  const there = x.map((_, place) => place).filter((place) => low[place] !== null && high[place] !== null);
-  const xs = there.map((place) => x[place]);
+  const indices = x.map((_, index) => index).filter((index) => low[index] !== null && high[index] !== null);
+  const xs = indices.map((index) => x[index]);
   return {
     x: [...xs, ...xs.toReversed()],
-    y: [...there.map((place) => high[place]), ...there.toReversed().map((place) => low[place])],
-    fill: "toself", fillcolor: faint(colour(k), 0.18), line: { width: 0 }, mode: "lines", hoverinfo: "skip", showlegend: false, ...more,
+    y: [...indices.map((index) => high[index]), ...indices.toReversed().map((index) => low[index])],
+    fill: "toself", fillcolor: withOpacity(color(k), 0.18), line: { width: 0 }, mode: "lines", hoverinfo: "skip", showlegend: false, ...more,
   };
 }

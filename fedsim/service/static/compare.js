@@ -1,48 +1,48 @@
 // The comparison page: curves, bands over seeds, and paired differences.
-import { Chart, band, colour, dash, line } from "./charts.js";
-import { ask, failure, h, linkState, query, svg } from "./dom.js";
-import { metricName, number, titled } from "./format.js";
-import { chosen } from "./list.js";
+import { Chart, band, color, dash, line } from "./charts.js";
+import { fetchJson, errorNotice, h, showConnectionState, buildQuery, svg } from "./dom.js";
+import { metricName, formatNumber, metricTitle } from "./format.js";
+import { selectedRuns } from "./list.js";
 
 const AXES = { round: "rounds", virtual: metricName("virtual_s"), updates: metricName("client_updates"), bytes: "bytes exchanged", up: metricName("bytes_up"), wall: "training time (s)" };
-const FIRST = ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "distance", "test_loss", "consensus_distance"];
+const DEFAULT_METRICS = ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "distance", "test_loss", "consensus_distance"];
 
-export function showCompare(main, given) {
+export function showCompare(main, params) {
   document.title = "Compare · fedsim";
-  const ids = given.getAll("run");
-  chosen.set(ids);
+  const ids = params.getAll("run");
+  selectedRuns.set(ids);
   if (!ids.length) {
-    main.replaceChildren(h("div", { className: "card empty" }, h("h1", {}, "Nothing to compare yet"), h("p", {}, "Select two or more runs in the list. Runs that differ only in the seed are shown as one curve with a confidence band."), h("p", {}, h("a", { href: "#/" }, "Choose runs"))));
+    main.replaceChildren(h("div", { className: "card empty" }, h("h1", {}, "Nothing to compare yet"), h("p", {}, "Select two or more runs in the list. Runs that differ only in the seed are shown as one curve with a confidence band."), h("p", {}, h("a", { href: "#/" }, "Select runs"))));
     return () => {};
   }
   const closers = [];
   let closed = false;
   main.replaceChildren(h("p", { className: "quiet" }, "Loading ..."));
   start();
-  return () => { closed = true; closers.forEach((close) => close()); linkState(""); };
+  return () => { closed = true; closers.forEach((close) => close()); showConnectionState(""); };
 
   async function start() {
-    const found = await Promise.allSettled(ids.map((id) => ask(`/api/runs/${encodeURIComponent(id)}`)));
+    const found = await Promise.allSettled(ids.map((id) => fetchJson(`/api/runs/${encodeURIComponent(id)}`)));
     if (closed) return;
     const runs = found.filter((one) => one.status === "fulfilled").map((one) => one.value.content);
-    if (!given.has("metric")) runs.sort((one, other) => one.started - other.started);
+    if (!params.has("metric")) runs.sort((one, other) => one.started - other.started);
     const lost = found.find((one) => one.status === "rejected");
-    if (!runs.length) return main.replaceChildren(failure(lost.reason, start), h("p", {}, h("a", { href: "#/" }, "All runs")));
+    if (!runs.length) return main.replaceChildren(errorNotice(lost.reason, start), h("p", {}, h("a", { href: "#/" }, "All runs")));
     follow(runs, ids.length - runs.length);
   }
 
   function follow(runs, missing) {
     const metrics = [...new Set(runs.flatMap((run) => run.metrics))].sort();
-    const view = { metric: given.get("metric"), x: given.get("x") ?? "round", seeds: given.get("seeds") !== "apart" };
-    view.metric = metrics.includes(view.metric) ? view.metric : (FIRST.find((name) => metrics.includes(name)) ?? metrics[0] ?? "test_accuracy");
+    const view = { metric: params.get("metric"), x: params.get("x") ?? "round", seeds: params.get("seeds") !== "apart" };
+    view.metric = metrics.includes(view.metric) ? view.metric : (DEFAULT_METRICS.find((name) => metrics.includes(name)) ?? metrics[0] ?? "test_accuracy");
     let result = { runs: [], groups: [], table: [] };
     const select = (label, name, options) => {
       const node = h("select", { id: `choose-${name}` }, options.map(([value, text]) => h("option", { value, selected: value === view[name] }, text)));
       node.addEventListener("change", () => { view[name] = node.value; load(); });
       return h("label", { className: "field" }, label, node);
     };
-    const apart = h("input", { type: "checkbox", checked: view.seeds, id: "choose-seeds" });
-    apart.addEventListener("change", () => { view.seeds = apart.checked; remember(); show(); });
+    const averageSeeds = h("input", { type: "checkbox", checked: view.seeds, id: "choose-seeds" });
+    averageSeeds.addEventListener("change", () => { view.seeds = averageSeeds.checked; updateUrl(); show(); });
     const baseline = h("select", { id: "choose-baseline" });
     baseline.addEventListener("change", () => {
       const first = result.groups.find((group) => group.label === baseline.value)?.runs ?? [];
@@ -51,52 +51,52 @@ export function showCompare(main, given) {
     });
     const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
     const rows = () => [["group", "run", "seed", "round", view.x, view.metric], ...result.runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
-    const chart = new Chart({ title: "Overlay", className: "tall", log: given.get("log") === "1", file: "fedsim-compare", rows }, () => draw(result, view));
+    const chart = new Chart({ title: "Comparison", className: "tall", log: params.get("log") === "1", file: "fedsim-compare", rows }, () => draw(result, view));
     const table = h("section", { className: "card table-card", "aria-label": "Differences" });
     const problem = h("div");
     main.replaceChildren(
       h("h1", { className: "unseen" }, "Compare runs"),
-      h("div", { className: "bar" }, select("Metric", "metric", metrics.map((name) => [name, metricName(name)])), select("X axis", "x", Object.entries(AXES)), h("label", { className: "field" }, "Baseline", baseline), h("label", { className: "switch" }, apart, "Average over seeds"), h("span", { className: "spacer" }), h("a", { href: "#/" }, "Choose runs")),
+      h("div", { className: "bar" }, select("Metric", "metric", metrics.map((name) => [name, metricName(name)])), select("X axis", "x", Object.entries(AXES)), h("label", { className: "field" }, "Baseline", baseline), h("label", { className: "switch" }, averageSeeds, "Average over seeds"), h("span", { className: "spacer" }), h("a", { href: "#/" }, "Select runs")),
       chips, ...(missing ? [h("p", { className: "notice error" }, `${missing} of the selected runs are not in this store.`)] : []), problem, chart.node, table);
 
     async function load() {
-      remember();
+      updateUrl();
       try {
-        const { content } = await ask(`/api/compare?${query({ run: runs.map((run) => run.id), metric: view.metric, x: view.x, points: 600 })}`);
+        const { content } = await fetchJson(`/api/compare?${buildQuery({ run: runs.map((run) => run.id), metric: view.metric, x: view.x, points: 600 })}`);
         if (closed) return;
         result = content;
         problem.replaceChildren();
         show();
       } catch (error) {
-        if (!closed) problem.replaceChildren(failure(error, load));
+        if (!closed) problem.replaceChildren(errorNotice(error, load));
       }
     }
-    function remember() {
-      const here = query({ run: runs.map((run) => run.id), metric: view.metric, x: view.x, seeds: view.seeds ? null : "apart" });
+    function updateUrl() {
+      const here = buildQuery({ run: runs.map((run) => run.id), metric: view.metric, x: view.x, seeds: view.seeds ? null : "apart" });
       history.replaceState(null, "", `#/compare?${here}`);
     }
     function show() {
       const several = result.groups.some((group) => group.seeds.length > 1);
-      apart.parentElement.hidden = !several;
+      averageSeeds.parentElement.hidden = !several;
       chips.replaceChildren(...result.groups.map((group, k) => chip(group, k, remove)));
       baseline.replaceChildren(...result.groups.map((group) => h("option", {}, group.label)));
       baseline.parentElement.hidden = result.groups.length < 2;
-      chart.heading.textContent = titled(view.metric);
-      const silent = result.runs.length ? "" : "None of these runs reports this metric. ";
-      const noAxis = result.runs.length && result.runs.every((run) => run.x.every((x) => x === null)) ? "None of these runs measures this axis; choose another. " : "";
-      chart.hint.textContent = silent + noAxis + (several && view.seeds ? "mean over seeds with 95 % band" : "");
+      chart.heading.textContent = metricTitle(view.metric);
+      const noMetric = result.runs.length ? "" : "None of these runs reports this metric. ";
+      const noAxis = result.runs.length && result.runs.every((run) => run.x.every((x) => x === null)) ? "None of these runs reports the values for this x axis; choose another. " : "";
+      chart.hint.textContent = noMetric + noAxis + (several && view.seeds ? "mean over seeds with 95% confidence band" : "");
       chart.refresh();
       table.replaceChildren(...differences(result, view));
     }
-    function remove(gone) {
-      location.hash = `#/compare?${query({ run: runs.map((run) => run.id).filter((one) => !gone.includes(one)), metric: view.metric, x: view.x })}`;
+    function remove(removed) {
+      location.hash = `#/compare?${buildQuery({ run: runs.map((run) => run.id).filter((one) => !removed.includes(one)), metric: view.metric, x: view.x })}`;
     }
     load();
     if (runs.some((run) => run.status === "running")) {
       let waiting = null;
       const source = new EventSource("/api/stream");
-      source.addEventListener("open", () => linkState("live"));
-      source.addEventListener("error", () => linkState("reconnecting", true));
+      source.addEventListener("open", () => showConnectionState("live"));
+      source.addEventListener("error", () => showConnectionState("reconnecting", true));
       source.addEventListener("changed", () => (waiting ??= setTimeout(() => { waiting = null; load(); }, 2000)));
       closers.push(() => { source.close(); clearTimeout(waiting); });
     }
@@ -104,7 +104,7 @@ export function showCompare(main, given) {
 }
 
 function draw(result, view) {
-  const place = (label) => result.groups.findIndex((group) => group.label === label);
+  const groupIndex = (label) => result.groups.findIndex((group) => group.label === label);
   const several = result.groups.some((group) => group.seeds.length > 1);
   let traces;
   if (view.seeds && several) {
@@ -113,7 +113,7 @@ function draw(result, view) {
       line(group.x, group.mean, group.label, k, { legendgroup: group.label, customdata: group.round, hovertemplate: "%{y:.5g} (round %{customdata})" }),
     ]);
   } else {
-    traces = result.runs.map((run) => line(run.x, run.y, `${run.group}${several ? `, seed ${run.seed}` : ""}`, place(run.group), { customdata: run.round, hovertemplate: "%{y:.5g} (round %{customdata})" }));
+    traces = result.runs.map((run) => line(run.x, run.y, `${run.group}${several ? `, seed ${run.seed}` : ""}`, groupIndex(run.group), { customdata: run.round, hovertemplate: "%{y:.5g} (round %{customdata})" }));
   }
   const percent = view.metric.includes("accuracy") ? { tickformat: ".0%", minallowed: 0, maxallowed: 1 } : {};
   return { traces, layout: { showlegend: true, hovermode: view.x === "round" ? "x unified" : "closest", xaxis: { title: { text: AXES[view.x], standoff: 6 }, rangemode: "tozero", exponentformat: "SI" }, yaxis: percent } };
@@ -122,26 +122,26 @@ function draw(result, view) {
 // A legend chip for one group: its line style, its number of runs, and a button to remove it.
 function chip(group, k, remove) {
   const pattern = { solid: "none", dash: "6 3", dot: "2 3", dashdot: "6 3 2 3", longdash: "9 3", longdashdot: "9 3 2 3" }[dash(k)];
-  const mark = svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: colour(k), "stroke-width": "3", "stroke-dasharray": pattern }));
+  const mark = svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: color(k), "stroke-width": "3", "stroke-dasharray": pattern }));
   const seeds = group.runs.length > 1 ? `${group.runs.length} runs` : `seed ${group.seeds[0]}`;
-  const without = group.not_counted ? `, not counted: ${group.not_counted}` : "";
+  const excluded = group.not_counted ? `, excluded: ${group.not_counted}` : "";
   const drop = h("button", { type: "button", "aria-label": `Remove ${group.label}`, onclick: () => remove(group.runs) }, "×");
-  return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}` }, group.label), h("small", {}, seeds + without), drop);
+  return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}` }, group.label), h("small", {}, seeds + excluded), drop);
 }
 
 function differences(result, view) {
-  if (!result.table.length) return [h("h2", {}, "Differences"), h("p", { className: "quiet" }, "Nothing to compare yet.")];
-  const between = (found) => (found && found.mean !== null ? `${number(found.mean)}${found.low !== null ? ` [${number(found.low, 3)}, ${number(found.high, 3)}]` : ""}` : "–");
-  const heads = ["", `Last ${metricName(view.metric)}`, "Seeds", `Difference to ${result.table[0].label}`, "Pairs", "p", "p (Holm)", ""];
+  if (!result.table.length) return [h("h2", {}, "Differences"), h("p", { className: "quiet" }, "No results to compare yet.")];
+  const formatInterval = (found) => (found && found.mean !== null ? `${formatNumber(found.mean)}${found.low !== null ? ` [${formatNumber(found.low, 3)}, ${formatNumber(found.high, 3)}]` : ""}` : "–");
+  const heads = ["", `Final ${metricName(view.metric)}`, "Seeds", `Difference from ${result.table[0].label}`, "Paired seeds", "p-value", "p-value (Holm)", ""];
   const rows = result.table.map((row) => {
     const found = row.difference;
     const verdict = { above: "▲ above", below: "▼ below" }[found?.verdict] ?? "";
-    const cells = [between(row.value), String(row.value.count), found ? between(found) : "baseline", found ? String(found.count) : "", found ? number(found.p_value, 3) : "", found ? number(found.p_holm, 3) : ""];
+    const cells = [formatInterval(row.value), String(row.value.count), found ? formatInterval(found) : "baseline", found ? String(found.count) : "", found ? formatNumber(found.p_value, 3) : "", found ? formatNumber(found.p_holm, 3) : ""];
     return h("tr", {}, h("th", { scope: "row" }, row.label), cells.map((cell) => h("td", { className: "num" }, cell)), h("td", { className: "verdict" }, verdict));
   });
   const title = h("header", {}, h("h2", {}, "Paired differences"));
   const table = h("table", { id: "differences" }, h("thead", {}, h("tr", {}, heads.map((text, k) => h("th", { scope: "col", className: k && k < 7 ? "num" : "" }, text)))), h("tbody", {}, rows));
-  const note = "Mean over seeds with 95 % interval. Runs with the same seed share their data and client availability, so differences are paired by seed. p is from the paired t-test, and p (Holm) is adjusted for multiple comparisons. Above or below means that the interval excludes zero.";
+  const note = "Mean over seeds with 95% confidence interval. Runs with the same seed share their data and client availability, so differences are paired by seed. The p-value is from the paired t-test, and the Holm p-value is adjusted for multiple comparisons. Above or below means that the interval excludes zero.";
   return [title, h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Paired differences" }, table), h("p", { className: "quiet" }, note)];
 }
 

@@ -26,45 +26,45 @@ export function announce(text) {
   document.getElementById("announce").textContent = text;
 }
 
-export function linkState(text, lost = false) {
+export function showConnectionState(text, lost = false) {
   const node = document.getElementById("link-state");
   node.textContent = text;
   node.classList.toggle("lost", lost);
 }
 
 // Fetch JSON. On failure, throw an Error with a message for the user.
-export async function ask(path) {
-  let answer;
+export async function fetchJson(path) {
+  let response;
   try {
-    answer = await fetch(path, { headers: { accept: "application/json" } });
+    response = await fetch(path, { headers: { accept: "application/json" } });
   } catch {
     throw new Error("The service does not answer. Is `fedsim serve` still running?");
   }
-  if (answer.status === 401) throw new Error("The service requires a token. Reload this page to enter it.");
-  const content = await answer.json().catch(() => ({}));
-  if (!answer.ok) {
+  if (response.status === 401) throw new Error("The service requires a token. Reload this page to enter it.");
+  const content = await response.json().catch(() => ({}));
+  if (!response.ok) {
     const detail = Array.isArray(content.detail) ? content.detail.map((one) => `${one.at}: ${one.problem}`).join("; ") : content.detail;
-    throw Object.assign(new Error(detail || `The service answered ${answer.status}.`), { status: answer.status });
+    throw Object.assign(new Error(detail || `The service returned status ${response.status}.`), { status: response.status });
   }
-  return { content, total: Number(answer.headers.get("x-total-count") ?? NaN) };
+  return { content, total: Number(response.headers.get("x-total-count") ?? NaN) };
 }
 
-export function query(values) {
-  const found = new URLSearchParams();
+export function buildQuery(values) {
+  const params = new URLSearchParams();
   for (const [name, value] of Object.entries(values)) {
     for (const one of Array.isArray(value) ? value : [value]) {
-      if (one !== "" && one !== null && one !== undefined) found.append(name, one);
+      if (one !== "" && one !== null && one !== undefined) params.append(name, one);
     }
   }
-  return found.toString();
+  return params.toString();
 }
 
-export function failure(error, again) {
-  const retry = again && h("button", { type: "button", onclick: again }, "Try again");
+export function errorNotice(error, onRetry) {
+  const retry = onRetry && h("button", { type: "button", onclick: onRetry }, "Try again");
   return h("div", { className: "notice error", role: "alert" }, h("p", {}, error.message), retry);
 }
 
-export function save(name, text, type = "text/csv") {
+export function downloadFile(name, text, type = "text/csv") {
   const link = h("a", { href: URL.createObjectURL(new Blob([text], { type })), download: name });
   link.click();
   setTimeout(() => URL.revokeObjectURL(link.href), 10000);

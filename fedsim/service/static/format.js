@@ -2,20 +2,20 @@
 import { h, svg } from "./dom.js";
 import { TITLES } from "./words.js"; // generated from the metrics registry
 
-export function number(value, digits = 4) {
+export function formatNumber(value, digits = 4) {
   if (value === null || value === undefined || Number.isNaN(value)) return "–";
   if (typeof value === "string") return value;
   if (value !== 0 && (Math.abs(value) < 1e-3 || Math.abs(value) >= 1e6)) return value.toExponential(2);
   return Number(value.toPrecision(digits)).toLocaleString("en", { maximumSignificantDigits: digits });
 }
 
-export function whole(value) {
+export function formatInteger(value) {
   return value.toLocaleString("en");
 }
 
-export function headline(metric, value) {
+export function formatMetricValue(metric, value) {
   if (value === null || value === undefined) return "–";
-  return metric.includes("accuracy") ? `${(100 * value).toFixed(1)} %` : number(value, 3);
+  return metric.includes("accuracy") ? `${(100 * value).toFixed(1)} %` : formatNumber(value, 3);
 }
 
 export function seconds(value) {
@@ -28,34 +28,34 @@ export function seconds(value) {
 
 const LATEST = 253_370_764_800; // the start of the year 9999
 
-function known(time) {
+function isValidTime(time) {
   return Number.isFinite(time) && time >= 0 && time <= LATEST;
 }
 
-export function ago(time) {
-  if (!known(time)) return "–";
-  const gone = Date.now() / 1000 - time;
-  if (gone < 5) return "now";
-  if (gone < 90) return `${Math.round(gone)} s ago`;
-  if (gone < 5400) return `${Math.round(gone / 60)} min ago`;
-  if (gone < 129600) return `${Math.round(gone / 3600)} h ago`;
+export function formatAge(time) {
+  if (!isValidTime(time)) return "–";
+  const elapsed = Date.now() / 1000 - time;
+  if (elapsed < 5) return "now";
+  if (elapsed < 90) return `${Math.round(elapsed)} s ago`;
+  if (elapsed < 5400) return `${Math.round(elapsed / 60)} min ago`;
+  if (elapsed < 129600) return `${Math.round(elapsed / 3600)} h ago`;
   return new Date(time * 1000).toISOString().slice(0, 10);
 }
 
-export function moment(time) {
-  if (!known(time)) return "–";
+export function formatDateTime(time) {
+  if (!isValidTime(time)) return "–";
   return new Date(time * 1000).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
 }
 
 export function metricName(metric) {
   const [name, ...tag] = metric.split(".");
-  const words = TITLES[name] ?? name.replaceAll("_", " "); // custom metrics have no title
-  return tag.length && tag[0] !== "this" ? `${words}, ${tag.join(".")}` : words;
+  const label = TITLES[name] ?? name.replaceAll("_", " "); // custom metrics have no title
+  return tag.length && tag[0] !== "this" ? `${label}, ${tag.join(".")}` : label;
 }
 
-export const titled = (metric) => metricName(metric).replace(/^./, (first) => first.toUpperCase());
+export const metricTitle = (metric) => metricName(metric).replace(/^./, (first) => first.toUpperCase());
 
-const SILENT_S = 120;
+const NO_UPDATE_S = 120;
 const SHAPES = {
   completed: "M3 8.5l3.2 3.200L13 5",
   failed: "M4 4l8 8M12 4l-8 8",
@@ -66,21 +66,21 @@ const SHAPES = {
 };
 
 // Show the status as text and an icon, so that it does not depend on color alone.
-export function state(status, updated) {
-  const silent = status === "running" && Date.now() / 1000 - updated > SILENT_S;
-  const kind = silent ? "silent" : status;
+export function statusBadge(status, updated) {
+  const isStale = status === "running" && Date.now() / 1000 - updated > NO_UPDATE_S;
+  const kind = isStale ? "silent" : status;
   const box = { viewBox: "0 0 16 16", width: "16", height: "16", "aria-hidden": "true" };
   const mark =
     kind === "running"
       ? svg("svg", box, svg("circle", { class: "halo", cx: "8", cy: "8", r: "7", fill: "currentColor", opacity: ".3" }), svg("circle", { cx: "8", cy: "8", r: "3.6", fill: "currentColor" }))
       : svg("svg", box, svg("path", { d: SHAPES[kind] ?? SHAPES.silent, fill: "none", stroke: "currentColor", "stroke-width": "2", "stroke-linecap": "round", "stroke-linejoin": "round" }));
-  const title = silent ? `No update since ${moment(updated)}. The run was killed or cannot reach the store.` : null;
-  return h("span", { className: `state ${kind}`, title }, mark, silent ? "silent" : status);
+  const title = isStale ? `No update since ${formatDateTime(updated)}. The run was killed or cannot reach the store.` : null;
+  return h("span", { className: `state ${kind}`, title }, mark, isStale ? "no updates" : status);
 }
 
-export function progress(round, rounds) {
+export function progressBar(round, rounds) {
   const share = rounds > 0 ? Math.min(100, (100 * round) / rounds) : 0;
   const bar = h("i");
   bar.style.width = `${share}%`;
-  return h("span", { className: "progress", role: "progressbar", "aria-valuemin": "0", "aria-valuemax": String(rounds), "aria-valuenow": String(round), "aria-label": "rounds done" }, bar);
+  return h("span", { className: "progress", role: "progressbar", "aria-valuemin": "0", "aria-valuemax": String(rounds), "aria-valuenow": String(round), "aria-label": "Completed rounds" }, bar);
 }

@@ -1,44 +1,44 @@
 // The list of runs, with the status, progress and a sparkline of each.
-import { announce, ask, failure, h, linkState, query, svg } from "./dom.js";
-import { ago, headline, metricName, progress, state, whole } from "./format.js";
+import { announce, fetchJson, errorNotice, h, showConnectionState, buildQuery, svg } from "./dom.js";
+import { formatAge, formatMetricValue, metricName, progressBar, statusBadge, formatInteger } from "./format.js";
 
 const PAGE = 50;
-const STATES = ["running", "completed", "stopped", "diverged", "interrupted", "failed"];
+const STATUSES = ["running", "completed", "stopped", "diverged", "interrupted", "failed"];
 const ARCHIVED = "archived"; // this tag hides a run unless the filter selects it
-const MOST_COMPARED = 60; // the same limit as in api.py
-const kept = { text: "", status: "", offset: 0 };
+const MAX_COMPARED_RUNS = 60; // the same limit as in api.py
+const listState = { text: "", status: "", offset: 0 };
 
-export const chosen = {
+export const selectedRuns = {
   get: () => JSON.parse(sessionStorage.getItem("chosen") ?? "[]"),
   set: (ids) => sessionStorage.setItem("chosen", JSON.stringify(ids)),
 };
 
 export function showList(main) {
   document.title = "Runs · fedsim";
-  let seen = 0;
-  let wanted = 0;
-  const search = h("input", { type: "search", placeholder: "Find by name, group, tag or id", "aria-label": "Filter runs", value: kept.text, id: "filter", title: "Press / to search" });
-  const status = h("select", { "aria-label": "State" }, h("option", { value: "" }, "Any state"), [...STATES, ARCHIVED].map((one) => h("option", { value: one, selected: one === kept.status }, one)));
-  const compare = h("button", { type: "button", className: "primary", id: "compare-chosen", onclick: () => (location.hash = `#/compare?${query({ run: chosen.get() })}`) });
-  const clear = h("button", { type: "button", onclick: () => { chosen.set([]); load(); } }, "Clear");
-  const place = h("div", { className: "card" }, h("p", { className: "quiet empty" }, "Loading ..."));
+  let knownTotal = 0;
+  let latestRequest = 0;
+  const search = h("input", { type: "search", placeholder: "Search by name, group, tag or id", "aria-label": "Filter runs", value: listState.text, id: "filter", title: "Press / to search" });
+  const status = h("select", { "aria-label": "Status" }, h("option", { value: "" }, "Any status"), [...STATUSES, ARCHIVED].map((one) => h("option", { value: one, selected: one === listState.status }, one)));
+  const compare = h("button", { type: "button", className: "primary", id: "compare-chosen", onclick: () => (location.hash = `#/compare?${buildQuery({ run: selectedRuns.get() })}`) });
+  const clear = h("button", { type: "button", onclick: () => { selectedRuns.set([]); load(); } }, "Clear selection");
+  const container = h("div", { className: "card" }, h("p", { className: "quiet empty" }, "Loading ..."));
   const pager = h("nav", { className: "bar", "aria-label": "Pages of runs" });
-  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), h("div", { className: "bar" }, search, status, h("span", { className: "spacer" }), clear, compare), place, pager);
+  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), h("div", { className: "bar" }, search, status, h("span", { className: "spacer" }), clear, compare), container, pager);
 
   async function load() {
-    const turn = ++wanted;
-    const filter = { text: kept.text, status: kept.status };
+    const request = ++latestRequest;
+    const filter = { text: listState.text, status: listState.status };
     try {
-      const { content, total } = await ask(`/api/runs?${query({ text: kept.text, ...(kept.status === ARCHIVED ? { tag: ARCHIVED } : { status: kept.status }), limit: PAGE, offset: kept.offset, spark: 40, differs: true })}`);
-      if (turn !== wanted) return;
-      place.replaceChildren(content.length ? table(content, load) : empty(filter));
+      const { content, total } = await fetchJson(`/api/runs?${buildQuery({ text: listState.text, ...(listState.status === ARCHIVED ? { tag: ARCHIVED } : { status: listState.status }), limit: PAGE, offset: listState.offset, spark: 40, differs: true })}`);
+      if (request !== latestRequest) return;
+      container.replaceChildren(content.length ? table(content, load) : empty(filter));
       pager.replaceChildren(...pages(total, load));
-      if (seen !== 0 && total > seen) announce("A new run has started");
-      seen = total;
+      if (knownTotal !== 0 && total > knownTotal) announce("A new run has started");
+      knownTotal = total;
     } catch (error) {
-      if (turn === wanted) place.replaceChildren(failure(error, load));
+      if (request === latestRequest) container.replaceChildren(errorNotice(error, load));
     }
-    const count = chosen.get().length;
+    const count = selectedRuns.get().length;
     compare.textContent = count ? `Compare ${count} run${count > 1 ? "s" : ""}` : "Compare";
     compare.disabled = count === 0;
     clear.hidden = count === 0;
@@ -47,42 +47,42 @@ export function showList(main) {
   let typing;
   search.addEventListener("input", () => {
     clearTimeout(typing);
-    typing = setTimeout(() => { Object.assign(kept, { text: search.value.trim(), offset: 0 }); load(); }, 200);
+    typing = setTimeout(() => { Object.assign(listState, { text: search.value.trim(), offset: 0 }); load(); }, 200);
   });
-  status.addEventListener("change", () => { Object.assign(kept, { status: status.value, offset: 0 }); load(); });
+  status.addEventListener("change", () => { Object.assign(listState, { status: status.value, offset: 0 }); load(); });
 
   let waiting = null;
   const source = new EventSource("/api/stream");
-  source.addEventListener("changed", () => (waiting ??= setTimeout(() => { waiting = null; load(); }, seen ? 700 : 0)));
-  source.addEventListener("open", () => linkState("live"));
-  source.addEventListener("error", () => { linkState("reconnecting", true); if (!seen) load(); });
-  return () => { source.close(); clearTimeout(waiting); wanted++; linkState(""); };
+  source.addEventListener("changed", () => (waiting ??= setTimeout(() => { waiting = null; load(); }, knownTotal ? 700 : 0)));
+  source.addEventListener("open", () => showConnectionState("live"));
+  source.addEventListener("error", () => { showConnectionState("reconnecting", true); if (!knownTotal) load(); });
+  return () => { source.close(); clearTimeout(waiting); latestRequest++; showConnectionState(""); };
 }
 
 // Select all runs of a comparison or sweep, or deselect them if all are already selected.
-async function chooseGroup(run, changed) {
-  const { content, total } = await ask(`/api/runs?${query({ beside: run.id, limit: MOST_COMPARED })}`);
+async function selectGroup(run, changed) {
+  const { content, total } = await fetchJson(`/api/runs?${buildQuery({ beside: run.id, limit: MAX_COMPARED_RUNS })}`);
   const ids = content.map((one) => one.id);
-  const before = chosen.get();
+  const before = selectedRuns.get();
   const others = before.filter((id) => !ids.includes(id));
-  chosen.set(ids.every((id) => before.includes(id)) ? others : [...others, ...ids]);
-  if (total > ids.length) announce(`${run.group} has ${total} runs; the latest ${ids.length} are chosen`);
+  selectedRuns.set(ids.every((id) => before.includes(id)) ? others : [...others, ...ids]);
+  if (total > ids.length) announce(`${run.group} has ${total} runs; the latest ${ids.length} are selected`);
   changed();
 }
 
 function table(runs, changed) {
   const grouped = runs.some((run) => run.group);
-  const heads = [["", "pick-cell"], ["Run", "name"], ...(grouped ? [["Group", "group"]] : []), ["State", "status"], ["Strategy", "strategy"], ["Seed", "seed num"], ["Rounds", "round"], ["Metric", "spark"], ["Updated", "when"]];
+  const heads = [["", "pick-cell"], ["Run", "name"], ...(grouped ? [["Group", "group"]] : []), ["Status", "status"], ["Strategy", "strategy"], ["Seed", "seed num"], ["Rounds", "round"], ["Metric", "spark"], ["Updated", "when"]];
   return h("table", { className: "runs" },
     h("thead", {}, h("tr", {}, heads.map(([text, className]) => h("th", { className, scope: "col" }, text || h("span", { className: "unseen" }, "Compare"))))),
     h("tbody", {}, runs.map((run) => row(run, grouped, changed))));
 }
 
 function row(run, grouped, changed) {
-  const picked = chosen.get().includes(run.id);
+  const picked = selectedRuns.get().includes(run.id);
   const box = h("input", { type: "checkbox", checked: picked, "aria-label": `Compare ${run.name}, seed ${run.seed}` });
   box.addEventListener("change", () => {
-    chosen.set(box.checked ? [...chosen.get(), run.id] : chosen.get().filter((id) => id !== run.id));
+    selectedRuns.set(box.checked ? [...selectedRuns.get(), run.id] : selectedRuns.get().filter((id) => id !== run.id));
     changed();
   });
   const { metric, values } = run.spark ?? { values: [] };
@@ -91,19 +91,19 @@ function row(run, grouped, changed) {
     h("td", { className: "pick-cell" }, h("label", { className: "pick" }, box)),
     h("td", { className: "name" }, h("a", { href: `#/runs/${run.id}` }, run.name), run.differs && h("span", { className: "differs" }, run.differs),
       h("small", { className: "mono" }, run.id), Object.entries(run.tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag))),
-    grouped && h("td", { className: "group" }, run.group && h("button", { type: "button", title: "Choose all runs of this group", "aria-label": `Choose all of ${run.group}`, onclick: () => chooseGroup(run, changed).catch((error) => announce(error.message)) }, run.group)),
-    h("td", { className: "status" }, state(run.status, run.updated)),
+    grouped && h("td", { className: "group" }, run.group && h("button", { type: "button", title: "Select all runs of this group", "aria-label": `Select all runs of ${run.group}`, onclick: () => selectGroup(run, changed).catch((error) => announce(error.message)) }, run.group)),
+    h("td", { className: "status" }, statusBadge(run.status, run.updated)),
     h("td", { className: "strategy" }, run.strategy),
     h("td", { className: "seed num" }, String(run.seed)),
-    h("td", { className: "round" }, `${whole(run.round)} / ${whole(run.rounds)}`, progress(run.round, run.rounds)),
-    h("td", { className: "spark" }, metric ? h("div", { className: "spark-cell" }, spark(values), h("span", {}, h("b", {}, headline(metric, last)), h("small", {}, metricName(metric)))) : h("span", { className: "quiet" }, "no evaluation yet")),
-    h("td", { className: "when quiet", title: new Date(run.updated * 1000).toString() }, ago(run.updated)));
+    h("td", { className: "round" }, `${formatInteger(run.round)} / ${formatInteger(run.rounds)}`, progressBar(run.round, run.rounds)),
+    h("td", { className: "spark" }, metric ? h("div", { className: "spark-cell" }, sparkline(values), h("span", {}, h("b", {}, formatMetricValue(metric, last)), h("small", {}, metricName(metric)))) : h("span", { className: "quiet" }, "no evaluation yet")),
+    h("td", { className: "when quiet", title: new Date(run.updated * 1000).toString() }, formatAge(run.updated)));
 }
 
-function spark(values) {
+function sparkline(values) {
   const [wide, high] = [96, 28];
-  const there = values.filter((value) => value !== null);
-  const [low, top] = [Math.min(...there), Math.max(...there)];
+  const finite = values.filter((value) => value !== null);
+  const [low, top] = [Math.min(...finite), Math.max(...finite)];
   const y = (value) => high - 2 - ((high - 4) * (value - low)) / (top - low || 1);
   const points = values.map((value, k) => (value === null ? null : [(wide * k) / Math.max(1, values.length - 1), y(value)])).filter(Boolean);
   const [endX, endY] = points.at(-1) ?? [0, 0];
@@ -122,11 +122,11 @@ function empty(filter) {
 
 function pages(total, load) {
   if (!(total > PAGE)) return [];
-  const go = (step) => () => { kept.offset = Math.max(0, kept.offset + step * PAGE); load(); };
-  const last = Math.min(total, kept.offset + PAGE);
+  const go = (step) => () => { listState.offset = Math.max(0, listState.offset + step * PAGE); load(); };
+  const last = Math.min(total, listState.offset + PAGE);
   return [
-    h("button", { type: "button", disabled: kept.offset === 0, onclick: go(-1) }, "Newer"),
-    h("span", { className: "quiet" }, `${whole(kept.offset + 1)} to ${whole(last)} of ${whole(total)}`),
+    h("button", { type: "button", disabled: listState.offset === 0, onclick: go(-1) }, "Newer"),
+    h("span", { className: "quiet" }, `${formatInteger(listState.offset + 1)} to ${formatInteger(last)} of ${formatInteger(total)}`),
     h("button", { type: "button", disabled: last >= total, onclick: go(1) }, "Older"),
   ];
 }

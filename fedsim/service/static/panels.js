@@ -1,28 +1,28 @@
 // The charts on a run's page and their metrics. A panel is titled after its first metric.
-import { Chart, band, colour, faint, line, token } from "./charts.js";
-import { metricName, seconds, titled } from "./format.js";
+import { Chart, band, color, withOpacity, line, cssVariable } from "./charts.js";
+import { metricName, seconds, metricTitle } from "./format.js";
 
-const ofClients = (metric) => ({ hint: "global model on each client's data; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `client_${metric}_held_out`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
-const ofPersonal = (metric) => ({ hint: "each client's own model on its data; band: 10th to 90th percentile", metrics: [`personal_${metric}_mean`, `personal_${metric}_worst_decile`, `last_seen_${metric}_mean`, `personal_${metric}_never_seen`, `personal_${metric}_held_out`], band: [`personal_${metric}_q10`, `personal_${metric}_q90`] });
+const globalModelPanel = (metric) => ({ hint: "global model on each client's data; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `client_${metric}_held_out`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
+const personalModelPanel = (metric) => ({ hint: "each client's own model on its data; band: 10th to 90th percentile", metrics: [`personal_${metric}_mean`, `personal_${metric}_worst_decile`, `last_seen_${metric}_mean`, `personal_${metric}_never_seen`, `personal_${metric}_held_out`], band: [`personal_${metric}_q10`, `personal_${metric}_q90`] });
 const PERCENT = { tickformat: ".0%", minallowed: 0, maxallowed: 1 };
 
 const PANELS = [
-  { ...ofPersonal("accuracy"), yaxis: PERCENT },
-  { hint: "global model on the test set", metrics: ["test_accuracy"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "with minimum and maximum; band: 10th to 90th percentile", metrics: ["node_accuracy_mean", "node_accuracy_min", "node_accuracy_max"], band: ["node_accuracy_q10", "node_accuracy_q90"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { ...ofClients("accuracy"), yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "on the test set", family: "cluster_accuracy", yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "mean over each cluster's clients, on their own data", family: "cluster_client_accuracy", yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "test loss, and the cohort's local training loss", metrics: ["test_loss", "train_loss", "node_loss_mean"], faint: ["train_loss"], log: false },
+  { ...personalModelPanel("accuracy"), yaxis: PERCENT },
+  { hint: "global model on the test set", metrics: ["test_accuracy"], yaxis: PERCENT },
+  { hint: "with minimum and maximum; band: 10th to 90th percentile", metrics: ["node_accuracy_mean", "node_accuracy_min", "node_accuracy_max"], band: ["node_accuracy_q10", "node_accuracy_q90"], yaxis: PERCENT },
+  { ...globalModelPanel("accuracy"), yaxis: PERCENT },
+  { hint: "on the test set", family: "cluster_accuracy", yaxis: PERCENT },
+  { hint: "mean over each cluster's clients, on their own data", family: "cluster_client_accuracy", yaxis: PERCENT },
+  { hint: "test loss, and the participants' loss during local training", metrics: ["test_loss", "train_loss", "node_loss_mean"], faint: ["train_loss"], log: false },
   { family: "cluster_loss", log: false },
   { metrics: ["distance"], log: true },
   { hint: "mean squared distance of the client updates from their mean", metrics: ["update_variance"], log: true },
-  { hint: "probe: variance of each strategy's update over resampled cohorts", family: "probe_variance", log: true },
-  { hint: "probe: expected update versus the full-participation update", family: "probe_bias2", log: true },
-  { hint: "clients invited, and clients whose update was aggregated", metrics: ["cohort_size", "num_invited"], faint: ["num_invited"], yaxis: { rangemode: "tozero" } },
-  { hint: "server steps between the dispatch and the use of an update", metrics: ["staleness_mean", "staleness_max"], faint: ["staleness_max"], yaxis: { rangemode: "tozero" } },
+  { hint: "estimated variance of each strategy's update over random client samples", family: "probe_variance", log: true },
+  { hint: "squared distance between the expected update and the update with all clients", family: "probe_bias2", log: true },
+  { hint: "clients selected, and clients whose update was aggregated", metrics: ["cohort_size", "num_invited"], faint: ["num_invited"], yaxis: { rangemode: "tozero" } },
+  { hint: "server steps between sending a model to a client and using its update", metrics: ["staleness_mean", "staleness_max"], faint: ["staleness_max"], yaxis: { rangemode: "tozero" } },
   { hint: "rounds since clients last took part", metrics: ["memory_age_mean", "memory_age_max"], yaxis: { rangemode: "tozero" } },
-  { hint: "total variation distance between effective and target client weights", metrics: ["objective_tv"], log: false },
+  { hint: "total variation distance between the clients' actual and intended weights; 0 is unbiased", metrics: ["objective_tv"], log: false },
   { hint: "mean squared distance of the nodes' models from their mean", metrics: ["consensus_distance"], log: true },
   { hint: "averaging dissimilar models shrinks the weights", family: "variance_merged", log: true },
   { family: "variance_trained", log: true },
@@ -32,22 +32,22 @@ const PANELS = [
 // `view.x` names the x axis: "round", or a metric that only grows, such as the simulated time.
 export function linePanels(run, series, view) {
   const entries = PANELS.map((panel) => ({ panel, chart: null }));
-  return (place) => {
+  return (container) => {
     let added = false;
     // Each task metric gets its own panel, placed before the loss.
     for (const name of series.keys()) {
-      const own = name.match(/^(client|personal|last_seen)_(.+)_mean$/);
-      if (!(own || name.startsWith("test_")) || entries.some((one) => one.panel.metrics?.includes(name))) continue;
+      const perClient = name.match(/^(client|personal|last_seen)_(.+)_mean$/);
+      if (!(perClient || name.startsWith("test_")) || entries.some((one) => one.panel.metrics?.includes(name))) continue;
       const loss = entries.findIndex((one) => one.panel.metrics?.includes("test_loss"));
-      entries.splice(loss, 0, { panel: { log: false, ...(own ? (own[1] === "client" ? ofClients : ofPersonal)(own[2]) : { hint: "global model on the test set", metrics: [name] }) }, chart: null });
+      entries.splice(loss, 0, { panel: { log: false, ...(perClient ? (perClient[1] === "client" ? globalModelPanel : personalModelPanel)(perClient[2]) : { hint: "global model on the test set", metrics: [name] }) }, chart: null });
     }
     for (const one of entries) {
-      const names = there(one.panel, series);
+      const names = listPanelMetrics(one.panel, series);
       if (!names.length) continue;
       if (!one.chart) {
         one.chart = linePanel(run, one.panel, series, view);
         const after = entries.slice(entries.indexOf(one) + 1).find((other) => other.chart);
-        place.insertBefore(one.chart.node, after ? after.chart.node : place.querySelector(".full"));
+        container.insertBefore(one.chart.node, after ? after.chart.node : container.querySelector(".full"));
         added = true;
       }
       one.chart.refresh();
@@ -56,14 +56,14 @@ export function linePanels(run, series, view) {
   };
 }
 
-function there(panel, series) {
+function listPanelMetrics(panel, series) {
   if (!panel.family) return panel.metrics.filter((name) => series.has(name));
   const found = [...series.keys()].filter((name) => name.startsWith(`${panel.family}.`));
   return found.sort((one, other) => other.endsWith(".this") - one.endsWith(".this"));
 }
 
 // Convert rounds to an axis by interpolation, because the series are downsampled at different rounds.
-function along(axis, rounds) {
+function toAxisValues(axis, rounds) {
   if (!axis) return rounds;
   let k = 0;
   return rounds.map((round) => {
@@ -85,19 +85,19 @@ export function stalenessPanel(run) {
 
 function linePanel(run, panel, series, view) {
   const label = (name) => (panel.family ? name.slice(panel.family.length + 1).replace(/^this$/, "this run") : metricName(name));
-  const rows = () => [["metric", "round", "value"], ...there(panel, series).flatMap((name) => { const { round, value } = series.get(name); return round.map((r, k) => [name, r, value[k]]); })];
-  const title = titled(panel.family ?? there(panel, series)[0]);
+  const rows = () => [["metric", "round", "value"], ...listPanelMetrics(panel, series).flatMap((name) => { const { round, value } = series.get(name); return round.map((r, k) => [name, r, value[k]]); })];
+  const title = metricTitle(panel.family ?? listPanelMetrics(panel, series)[0]);
   return new Chart({ title, hint: panel.hint, log: panel.log ?? null, file: `${run}-${title.toLowerCase().replace(/[^a-z0-9]+/g, "-")}`, rows }, () => {
-    const names = there(panel, series);
+    const names = listPanelMetrics(panel, series);
     const axis = series.get(view.x);
     const traces = names.map((name, k) => {
       const { round, value } = series.get(name);
       const soft = panel.faint?.includes(name);
-      return line(along(axis, round), value, label(name), k, { showlegend: names.length > 1, ...(soft && { line: { color: faint(colour(k), 0.75), width: 1.2 } }) });
+      return line(toAxisValues(axis, round), value, label(name), k, { showlegend: names.length > 1, ...(soft && { line: { color: withOpacity(color(k), 0.75), width: 1.2 } }) });
     });
     if (panel.faint) traces.sort((one, other) => (one.line.width ?? 0) - (other.line.width ?? 0)); // draw faint lines first
     const [low, high] = (panel.band ?? []).map((name) => series.get(name));
-    if (low && high) traces.unshift(band(along(axis, low.round), low.value, high.value, 0));
+    if (low && high) traces.unshift(band(toAxisValues(axis, low.round), low.value, high.value, 0));
     return { traces, layout: { xaxis: { title: { text: axis ? metricName(view.x) : "round", standoff: 4 } }, yaxis: panel.yaxis } };
   });
 }
@@ -105,20 +105,20 @@ function linePanel(run, panel, series, view) {
 // The charts of the latest per-client evaluation. Returns a function that draws a response of /client-scores.
 export function clientPanels(run) {
   const charts = new Map();
-  const held = new Map();
+  const latest = new Map();
   const order = ["client", "personal", "last_seen"];
-  return (place, { round, metric, views }) => {
+  return (container, { round, metric, views }) => {
     for (const view of views) {
-      held.set(view.name, view);
+      latest.set(view.name, view);
       if (!charts.has(view.name)) {
-        const rows = () => [["model", view.axis, metric], ...held.get(view.name).curves.flatMap(({ model, x, y }) => x.map((at, k) => [model, at, y[k]]))];
+        const rows = () => [["model", view.axis, metric], ...latest.get(view.name).curves.flatMap(({ model, x, y }) => x.map((at, k) => [model, at, y[k]]))];
         const title = `${metric[0].toUpperCase()}${metric.slice(1).replaceAll("_", " ")} ${view.title}`;
         const chart = new Chart({ title, file: `${run}-${metric}-${view.name}`, rows }, () => {
-          const traces = held.get(view.name).curves.map(({ model, label, x, y }) => line(x, y, label, order.indexOf(model), view.name === "distribution" ? {} : { mode: "lines+markers" }));
+          const traces = latest.get(view.name).curves.map(({ model, label, x, y }) => line(x, y, label, order.indexOf(model), view.name === "distribution" ? {} : { mode: "lines+markers" }));
           return { traces, layout: { xaxis: { title: { text: view.axis, standoff: 4 } }, yaxis: metric === "accuracy" ? { tickformat: ".0%" } : {} } };
         });
         charts.set(view.name, chart);
-        place.insertBefore(chart.node, place.querySelector(".full"));
+        container.insertBefore(chart.node, container.querySelector(".full"));
       }
       charts.get(view.name).hint.textContent = `on each client's data, after round ${round}`;
       charts.get(view.name).refresh();
@@ -126,22 +126,22 @@ export function clientPanels(run) {
   };
 }
 
-export function heatPanel(run, held) {
+export function participationPanel(run, latest) {
   return new Chart({ title: "Participation", hint: "", className: "full", file: `${run}-participation` }, () => {
-    const { rounds, clients, share } = held.blocks;
-    const scale = [[0, token("--heat-low")], [1, token("--heat-high")]];
+    const { rounds, clients, share } = latest.blocks;
+    const scale = [[0, cssVariable("--heat-low")], [1, cssVariable("--heat-high")]];
     const trace = { type: "heatmap", x: rounds, y: clients, z: share, zmin: 0, colorscale: scale, colorbar: { thickness: 10, outlinewidth: 0, tickformat: ".0%", title: { text: "" } }, hovertemplate: "round %{x}, client %{y}: %{z:.0%}<extra></extra>", xgap: 0, ygap: 0 };
     return { traces: [trace], layout: { hovermode: "closest", xaxis: { title: { text: "round", standoff: 4 } }, yaxis: { title: { text: "client", standoff: 4 }, type: "linear", autorange: "reversed" } } };
   });
 }
 
-const PHASES = { choose_s: "choose the cohort", send_s: "send tasks", train_s: "train (slowest host)", ship_s: "transfer and wait", step_s: "aggregate and step", record_s: "record", evaluate_s: "evaluate", save_s: "save", probe_s: "probe" };
+const PHASES = { choose_s: "choose clients", send_s: "send tasks", train_s: "train (slowest worker)", ship_s: "transfer and wait", step_s: "step (aggregate)", record_s: "record metrics", evaluate_s: "evaluate", save_s: "save checkpoint", probe_s: "variance probe" };
 
-export function phasePanel(run, held) {
-  return new Chart({ title: "Time per phase of a round", hint: "mean over all rounds except the first", file: `${run}-phases`, rows: () => [["phase", "seconds"], ...Object.entries(held.phases)] }, () => {
-    const names = Object.keys(PHASES).filter((name) => held.phases[name] !== undefined).toReversed();
-    const values = names.map((name) => held.phases[name]);
-    const trace = { type: "bar", orientation: "h", x: values, y: names.map((name) => PHASES[name]), marker: { color: colour(0) }, text: values.map(seconds), textposition: "auto", textangle: 0, cliponaxis: false, hovertemplate: "%{y}: %{text}<extra></extra>" };
+export function phasePanel(run, latest) {
+  return new Chart({ title: "Time per phase of a round", hint: "mean over all rounds except the first", file: `${run}-phases`, rows: () => [["phase", "seconds"], ...Object.entries(latest.phases)] }, () => {
+    const names = Object.keys(PHASES).filter((name) => latest.phases[name] !== undefined).toReversed();
+    const values = names.map((name) => latest.phases[name]);
+    const trace = { type: "bar", orientation: "h", x: values, y: names.map((name) => PHASES[name]), marker: { color: color(0) }, text: values.map(seconds), textposition: "auto", textangle: 0, cliponaxis: false, hovertemplate: "%{y}: %{text}<extra></extra>" };
     return { traces: [trace], layout: { hovermode: "closest", margin: { l: 120, r: 40, t: 10, b: 36 }, xaxis: { title: { text: "seconds", standoff: 4 }, showgrid: true, rangemode: "tozero" }, yaxis: { type: "category" } } };
   });
 }

@@ -1,9 +1,9 @@
 // The page of one run. It receives a snapshot and then new rounds as they finish.
-import { announce, ask, failure, h, linkState } from "./dom.js";
-import { ago, headline, metricName, moment, number, progress, seconds, state, titled, whole } from "./format.js";
-import { clientPanels, heatPanel, linePanels, phasePanel, stalenessPanel } from "./panels.js";
+import { announce, fetchJson, errorNotice, h, showConnectionState } from "./dom.js";
+import { formatAge, formatMetricValue, metricName, formatDateTime, formatNumber, progressBar, seconds, statusBadge, metricTitle, formatInteger } from "./format.js";
+import { clientPanels, participationPanel, linePanels, phasePanel, stalenessPanel } from "./panels.js";
 
-const MOST_POINTS = 2500;
+const MAX_POINTS = 2500;
 const AXES = ["virtual_s", "client_updates"];
 
 export function showRun(main, id) {
@@ -12,28 +12,28 @@ export function showRun(main, id) {
   let closed = false;
   main.replaceChildren(h("p", { className: "quiet" }, "Loading ..."));
   start();
-  return () => { closed = true; closers.forEach((close) => close()); linkState(""); };
+  return () => { closed = true; closers.forEach((close) => close()); showConnectionState(""); };
 
   async function start() {
     try {
-      const { content } = await ask(address);
+      const { content } = await fetchJson(address);
       if (!closed) follow(content);
     } catch (error) {
       if (closed) return;
       const missing = error.status === 404;
       const text = missing ? new Error("There is no such run in this store.") : error;
-      main.replaceChildren(failure(text, missing ? null : start), h("p", {}, h("a", { href: "#/" }, "All runs")));
+      main.replaceChildren(errorNotice(text, missing ? null : start), h("p", {}, h("a", { href: "#/" }, "All runs")));
     }
   }
 
   function follow(run) {
     document.title = `${run.name} · fedsim`;
     const series = new Map();
-    const held = { blocks: { rounds: [], clients: [], share: [] }, phases: {} };
+    const latest = { blocks: { rounds: [], clients: [], share: [] }, phases: {} };
     const title = h("div", { className: "title" });
     const tiles = h("dl", { className: "tiles" });
-    const heat = heatPanel(id, held);
-    const phases = phasePanel(id, held);
+    const heat = participationPanel(id, latest);
+    const phases = phasePanel(id, latest);
     const panels = h("div", { className: "panels" });
     const notices = h("details", { className: "card", hidden: true });
     const view = { x: "round" };
@@ -42,53 +42,53 @@ export function showRun(main, id) {
     let staleness = null;
     const axes = h("select", { onchange: () => { view.x = axes.value; draw(panels); } }, h("option", { value: "round" }, "rounds"));
     const controls = h("div", { className: "bar" }, h("label", { className: "field" }, "X axis", axes));
-    main.replaceChildren(title, meta(run), tiles, panels, notices, ...about(run));
-    heading();
+    main.replaceChildren(title, runMetadata(run), tiles, panels, notices, ...detailSections(run));
+    renderHeading();
 
-    function heading() {
-      title.replaceChildren(h("h1", {}, run.name), state(run.status, run.updated), h("span", { className: "bar" }));
+    function renderHeading() {
+      title.replaceChildren(h("h1", {}, run.name), statusBadge(run.status, run.updated), h("span", { className: "bar" }));
       title.lastChild.replaceWith(h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
-      tiles.replaceChildren(...tilesOf(run, series));
+      tiles.replaceChildren(...summaryTiles(run, series));
     }
 
     let source = null;
     function listen() {
       source = new EventSource(`${address}/stream`);
-      source.addEventListener("open", () => linkState("live"));
-      source.addEventListener("error", () => linkState("reconnecting", true));
+      source.addEventListener("open", () => showConnectionState("live"));
+      source.addEventListener("error", () => showConnectionState("reconnecting", true));
       source.addEventListener("snapshot", (event) => {
         const message = JSON.parse(event.data);
         series.clear();
-        held.phases = message.phases;
-        take(message);
+        latest.phases = message.phases;
+        applyUpdate(message);
         if (Object.keys(message.phases).length && !phases.node.isConnected) panels.append(phases.node);
         if (phases.node.isConnected) phases.refresh();
         loadParticipation();
       });
       source.addEventListener("rounds", (event) => {
-        take(JSON.parse(event.data));
+        applyUpdate(JSON.parse(event.data));
         announce(`Round ${run.round}`);
-        later(loadParticipation, 4000);
-        if (Math.max(0, ...[...series.values()].map((one) => one.round.length)) > MOST_POINTS) again();
+        schedule(loadParticipation, 4000);
+        if (Math.max(0, ...[...series.values()].map((one) => one.round.length)) > MAX_POINTS) reconnect();
       });
       source.addEventListener("end", (event) => {
-        take(JSON.parse(event.data));
+        applyUpdate(JSON.parse(event.data));
         loadParticipation();
         loadStaleness();
         source.close();
-        linkState("");
+        showConnectionState("");
         const resumed = setInterval(async () => {
-          const found = await ask(address).catch(() => null);
+          const found = await fetchJson(address).catch(() => null);
           if (found?.content.status === "running") { clearInterval(resumed); listen(); }
         }, 15000);
         closers.push(() => clearInterval(resumed));
       });
     }
-    function again() { source.close(); listen(); } // reconnect to get a downsampled snapshot
+    function reconnect() { source.close(); listen(); } // reconnect to get a downsampled snapshot
     listen();
     closers.push(() => source.close());
 
-    function take(message) {
+    function applyUpdate(message) {
       Object.assign(run, { status: message.status, round: message.round, updated: message.updated });
       for (const [name, { round, value }] of Object.entries(message.series ?? {})) {
         const known = series.get(name);
@@ -99,7 +99,7 @@ export function showRun(main, id) {
         known.round = [...known.round, ...round.slice(fresh)];
         known.value = [...known.value, ...value.slice(fresh)];
       }
-      heading();
+      renderHeading();
       for (const name of AXES.filter((one) => series.has(one) && ![...axes.options].some((option) => option.value === one))) {
         axes.append(h("option", { value: name }, metricName(name)));
         panels.before(controls);
@@ -108,7 +108,7 @@ export function showRun(main, id) {
     }
 
     async function loadStaleness() {
-      const found = series.has("staleness_mean") ? await ask(address).catch(() => null) : null;
+      const found = series.has("staleness_mean") ? await fetchJson(address).catch(() => null) : null;
       if (closed || !found?.content.summary.staleness) return;
       run.summary = found.content.summary;
       staleness ??= stalenessPanel(run);
@@ -117,61 +117,61 @@ export function showRun(main, id) {
     }
 
     let waiting = null;
-    function later(call, delay) { waiting ??= setTimeout(() => { waiting = null; if (!closed) call(); }, delay); }
+    function schedule(call, delay) { waiting ??= setTimeout(() => { waiting = null; if (!closed) call(); }, delay); }
     closers.push(() => clearTimeout(waiting));
 
     async function loadClientScores() {
       if (![...series.keys()].some((name) => name.startsWith("client_"))) return;
-      const scores = await ask(`${address}/client-scores`).catch(() => null);
+      const scores = await fetchJson(`${address}/client-scores`).catch(() => null);
       if (!closed && scores) drawClients(panels, scores.content);
     }
 
     async function loadParticipation() {
       loadClientScores();
-      const [blocks, message] = await Promise.all([ask(`${address}/participation?rows=100&columns=200`), ask(`${address}/notices?limit=200`)]).catch(() => [null, null]);
+      const [blocks, message] = await Promise.all([fetchJson(`${address}/participation?rows=100&columns=200`), fetchJson(`${address}/notices?limit=200`)]).catch(() => [null, null]);
       if (closed || !blocks) return;
-      held.blocks = blocks.content;
-      if (held.blocks.share.length) {
+      latest.blocks = blocks.content;
+      if (latest.blocks.share.length) {
         if (!heat.node.isConnected) panels.append(heat.node);
-        const [high, wide] = [held.blocks.clients.length - 1, held.blocks.rounds.length - 1];
-        heat.hint.textContent = `participation rate per cell; ${whole(run.num_clients)} clients in ${high} rows, ${wide} columns`;
+        const [high, wide] = [latest.blocks.clients.length - 1, latest.blocks.rounds.length - 1];
+        heat.hint.textContent = `share of rounds in which clients took part; ${formatInteger(run.num_clients)} clients grouped into ${high} rows, rounds into ${wide} columns`;
         heat.refresh();
       }
-      if (message.content.length) notices.replaceChildren(...noticesOf(message.content));
+      if (message.content.length) notices.replaceChildren(...noticeTable(message.content));
       notices.hidden = message.content.length === 0;
     }
   }
 }
 
-function meta(run) {
-  const parts = [`${run.strategy}`, `seed ${run.seed}`, `${whole(run.num_clients)} clients`, `started ${moment(run.started)}`];
+function runMetadata(run) {
+  const parts = [`${run.strategy}`, `seed ${run.seed}`, `${formatInteger(run.num_clients)} clients`, `started ${formatDateTime(run.started)}`];
   return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", { className: "mono", title: "run id" }, run.id), run.folder && h("span", { className: "mono" }, run.folder));
 }
 
-function tilesOf(run, series) {
+function summaryTiles(run, series) {
   const last = (name) => series.get(name)?.value.findLast((value) => value !== null);
   const recent = (series.get("round_s")?.value ?? []).slice(-10).filter((value) => value !== null);
   const speed = recent.length ? recent.length / recent.reduce((sum, value) => sum + value, 0) : null;
   const left = speed && run.status === "running" && run.rounds > run.round ? seconds((run.rounds - run.round) / speed) : null;
   const tile = (name, ...content) => h("div", { className: "card tile" }, h("dt", {}, name), h("dd", {}, ...content));
-  const found = [tile("Round", h("span", { id: "round" }, whole(run.round)), h("small", {}, ` / ${whole(run.rounds)}`), progress(run.round, run.rounds))];
+  const found = [tile("Round", h("span", { id: "round" }, formatInteger(run.round)), h("small", {}, ` / ${formatInteger(run.rounds)}`), progressBar(run.round, run.rounds))];
   for (const name of ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance", "update_variance"]) {
-    if (series.has(name)) found.push(tile(titled(name), headline(name, last(name))));
+    if (series.has(name)) found.push(tile(metricTitle(name), formatMetricValue(name, last(name))));
   }
-  for (const name of AXES) if (series.has(name)) found.push(tile(titled(name), number(last(name), 6)));
-  if (series.has("cohort_size")) found.push(tile(titled("cohort_size"), whole(last("cohort_size") ?? 0), h("small", {}, ` of ${whole(run.num_clients)}`)));
-  if (speed) found.push(tile("Speed", number(speed, 3), h("small", {}, left ? ` rounds/s, ${left} left` : " rounds/s")));
-  else found.push(tile("Updated", ago(run.updated)));
+  for (const name of AXES) if (series.has(name)) found.push(tile(metricTitle(name), formatNumber(last(name), 6)));
+  if (series.has("cohort_size")) found.push(tile(metricTitle("cohort_size"), formatInteger(last("cohort_size") ?? 0), h("small", {}, ` of ${formatInteger(run.num_clients)}`)));
+  if (speed) found.push(tile("Speed", formatNumber(speed, 3), h("small", {}, left ? ` rounds/s, ${left} left` : " rounds/s")));
+  else found.push(tile("Updated", formatAge(run.updated)));
   return found;
 }
 
-function noticesOf(message) {
+function noticeTable(message) {
   const rows = message.toReversed().map((one) => h("tr", {}, h("td", { className: "num" }, String(one.round)), h("td", {}, one.kind), h("td", { className: "num" }, one.client === null ? "" : String(one.client)), h("td", {}, one.text)));
-  const heads = ["Round", "Kind", "Client", "What happened"].map((text) => h("th", { scope: "col" }, text));
-  return [h("summary", {}, `Notices (${message.length}${message.length === 200 ? " latest" : ""})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Notices" }, h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
+  const heads = ["Round", "Kind", "Client", "Message"].map((text) => h("th", { scope: "col" }, text));
+  return [h("summary", {}, `Warnings and failures (${message.length}${message.length === 200 ? " latest" : ""})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Warnings and failures" }, h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
 }
 
-function about(run) {
+function detailSections(run) {
   const facts = { "scenario hash": run.scenario_hash, "schedule hash": run.summary.schedule_hash || run.schedule_hash, "parameters (sha256)": run.summary.params_sha256, store: run.summary.store, ...run.versions };
   const rows = Object.entries(facts).filter(([, value]) => value).map(([name, value]) => h("tr", {}, h("th", { scope: "row" }, name), h("td", { className: "mono" }, String(value))));
   return [
