@@ -28,16 +28,16 @@ def main(scenario: str, out: str, address: str, machines: int, hold: int) -> Non
         nonlocal held
         if phase == "step" and round == hold and not held:
             held = True
-            tell("held")
+            report("held")
             sys.stdin.readline()
 
     with open_ray_session(address, 1) as opened:
         wait(f"{machines} machines", lambda: sum(node["Alive"] for node in ray.nodes()) >= machines)
         run = execute(from_dict(json.loads(Path(scenario).read_text())), out=out, at=at, ray=opened)
-    tell(f"done {json.dumps(run.summary)}")
+    report(f"done {json.dumps(run.summary)}")
 
 
-def tell(line: str) -> None:
+def report(line: str) -> None:
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 

@@ -113,7 +113,7 @@ def start(head: Machine, command: str, scenario: dict[str, Any], out: Path) -> s
 
 
 @pytest.mark.parametrize("version", [2, pytest.param(1, marks=pytest.mark.full)])
-def test_a_run_grows_the_cluster_and_equals_the_serial_engine(version: int, tmp_path: Path) -> None:
+def test_autoscaled_run_matches_the_serial_engine(version: int, tmp_path: Path) -> None:
     with autoscaling_head(version, max_workers=2) as head:
         driver = start(head, "run", SCENARIO | {"engine": ENGINE}, tmp_path / "cluster")
         output, _ = driver.communicate()
@@ -126,7 +126,7 @@ def test_a_run_grows_the_cluster_and_equals_the_serial_engine(version: int, tmp_
 
 
 @pytest.mark.full
-def test_a_study_grows_the_cluster_and_equals_the_serial_engine(tmp_path: Path) -> None:
+def test_autoscaled_study_matches_the_serial_engine(tmp_path: Path) -> None:
     study = SCENARIO | {"sweep": {"seed": [1, 2, 3], "client.lr": [0.1, 0.05]}}
     with autoscaling_head(2, max_workers=2) as head:
         driver = start(head, "sweep", study | {"engine": ENGINE}, tmp_path / "cluster")
@@ -146,7 +146,7 @@ def test_a_study_grows_the_cluster_and_equals_the_serial_engine(tmp_path: Path) 
 @pytest.mark.full
 @pytest.mark.faults
 @pytest.mark.parametrize("command", ["run", "sweep"])
-def test_the_request_of_a_killed_driver_is_withdrawn(command: str, tmp_path: Path) -> None:
+def test_killed_driver_withdraws_its_resource_request(command: str, tmp_path: Path) -> None:
     scenario = SCENARIO | {"engine": ENGINE} | ({"sweep": {"seed": [1, 2]}} if command == "sweep" else {})
     with autoscaling_head(2, max_workers=0) as head:
         driver = start(head, command, scenario, tmp_path / "cluster")

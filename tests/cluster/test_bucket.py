@@ -134,7 +134,7 @@ def test_a_run_resumes_from_the_bucket_alone(strategy: str, url: str) -> None:
 
 
 @pytest.mark.parametrize("absolute", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_data_files_and_custom_code_come_back_from_the_bucket(absolute: bool, url: str, tmp_path: Path) -> None:
+def test_resume_restores_data_files_and_plugins_from_the_bucket(absolute: bool, url: str, tmp_path: Path) -> None:
     project = tmp_path / "disk" / "project"
     project.mkdir(parents=True)
     x = np.random.default_rng(1).normal(size=(80, 3)).astype(np.float32)
@@ -154,8 +154,8 @@ def test_data_files_and_custom_code_come_back_from_the_bucket(absolute: bool, ur
     assert fedsim.resume("again", rounds=8).summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-@pytest.mark.parametrize("absolute", [False, True])
-def test_an_image_folder_stays_where_it_is_when_custom_code_comes_back(absolute: bool, url: str) -> None:
+@pytest.mark.parametrize("absolute", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_resume_from_bucket_reads_the_image_folder_in_place(absolute: bool, url: str) -> None:
     for number, pixels in enumerate(np.random.default_rng(1).integers(0, 256, (20, 4, 4, 3), np.uint8)):
         Path(f"photos/{number % 2}").mkdir(parents=True, exist_ok=True)
         Image.fromarray(pixels).save(f"photos/{number % 2}/{number}.png")
@@ -172,7 +172,7 @@ def test_an_image_folder_stays_where_it_is_when_custom_code_comes_back(absolute:
     assert fedsim.resume(url, rounds=3, out="again").summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_copied_checkpoints_resume_past_a_damaged_archive(s3: Any, url: str) -> None:
+def test_resume_skips_a_damaged_archive_in_copied_checkpoints(s3: Any, url: str) -> None:
     run = run_and_lose_the_disk(url)
     s3.mv(url, f"{url}-copy", recursive=True)
     s3.pipe_file(f"{url}-copy/{run}/round-00000004/run.zip", b"damaged")
@@ -181,7 +181,7 @@ def test_copied_checkpoints_resume_past_a_damaged_archive(s3: Any, url: str) -> 
     assert s3.find(url) == []
 
 
-def test_a_url_without_exactly_one_run_and_a_used_folder_are_rejected(url: str) -> None:
+def test_resume_rejects_ambiguous_url_and_nonempty_folder(url: str) -> None:
     with pytest.raises(NoCheckpointError) as empty:
         fedsim.resume(url)
     assert empty.value.exit_code == 7

@@ -50,8 +50,10 @@ def services() -> dict[str, Any]:
 
 @pytest.mark.slow
 @needs_compose
-@pytest.mark.parametrize("secret", SECRETS)
-def test_without_a_secret_nothing_starts(secret: str) -> None:
+@pytest.mark.parametrize(
+    "secret", [name if name == "FEDSIM_TOKEN" else pytest.param(name, marks=pytest.mark.full) for name in SECRETS]
+)
+def test_compose_requires_every_secret(secret: str) -> None:
     done = _config({name: value for name, value in SECRETS.items() if name != secret})
     assert done.returncode != 0
     assert f"set {secret} in .env" in done.stderr
@@ -65,7 +67,7 @@ def test_every_open_port_is_on_loopback(services: dict[str, Any]) -> None:
 
 
 @needs_compose
-def test_ray_asks_for_a_token_and_has_shared_memory_and_health_checks(services: dict[str, Any]) -> None:
+def test_ray_services_have_a_token_shared_memory_and_health_checks(services: dict[str, Any]) -> None:
     for name in ("ray-head", "ray-worker", "ray-worker-gpu"):
         service = services[name]
         assert service["environment"]["RAY_AUTH_MODE"] == "token"
@@ -77,7 +79,7 @@ def test_ray_asks_for_a_token_and_has_shared_memory_and_health_checks(services: 
 
 
 @needs_compose
-def test_services_wait_for_what_they_need_and_some_are_there_only_by_profile(services: dict[str, Any]) -> None:
+def test_services_have_dependencies_and_optional_profiles(services: dict[str, Any]) -> None:
     profiles = {name: service["profiles"] for name, service in services.items() if "profiles" in service}
     assert profiles == {"ray-worker-gpu": ["gpu"], "prometheus": ["prometheus"]}
     assert sorted(set(services) - set(profiles)) == ["metrics", "postgres", "ray-head", "ray-worker"]
@@ -87,7 +89,7 @@ def test_services_wait_for_what_they_need_and_some_are_there_only_by_profile(ser
 
 
 @needs_compose
-def test_every_service_gives_up_privileges_and_has_limits(services: dict[str, Any]) -> None:
+def test_every_service_drops_privileges_and_has_limits(services: dict[str, Any]) -> None:
     for name, service in services.items():
         assert service["cap_drop"] == ["ALL"], name
         assert "cap_add" not in service, name
@@ -98,14 +100,14 @@ def test_every_service_gives_up_privileges_and_has_limits(services: dict[str, An
 
 
 @needs_compose
-def test_every_image_from_elsewhere_has_a_version(services: dict[str, Any]) -> None:
+def test_third_party_images_have_pinned_versions(services: dict[str, Any]) -> None:
     images = {service["image"] for service in services.values() if not service["image"].startswith("fedsim:")}
     assert len(images) == 2
     assert all(re.search(r":v?\d+\.\d+", image) for image in images)
 
 
 @needs_compose
-def test_the_superuser_of_the_database_is_known_to_the_database_only(services: dict[str, Any]) -> None:
+def test_only_the_database_service_has_the_superuser_password(services: dict[str, Any]) -> None:
     knowing = [name for name, service in services.items() if "four" in service.get("environment", {}).values()]
     assert knowing == ["postgres"]
     assert services["postgres"]["environment"]["POSTGRES_USER"] != "fedsim"
@@ -136,7 +138,7 @@ def test_the_health_check_of_ray_imports_a_function_that_exists_without_loading_
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_the_role_of_the_database_is_no_superuser() -> None:
+def test_database_role_is_not_a_superuser() -> None:
     text = (ROOT / "deploy" / "postgres-role.sh").read_text()
     (created,) = re.findall(r"CREATE ROLE fedsim .*", text)
     assert {"NOSUPERUSER", "NOCREATEDB", "NOCREATEROLE", "NOREPLICATION", "NOBYPASSRLS"} <= set(created.split())

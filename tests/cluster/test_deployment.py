@@ -25,8 +25,8 @@ pytestmark = [
 ]
 ROOT = Path(__file__).parents[2]
 ADDRESS = "127.0.0.1:39091"
-THERE = f'[superlink]\ndefault = "there"\n[superlink.there]\naddress = "{ADDRESS}"\ninsecure = true\n'
-PATIENT = """
+FLOWER_CONFIG = f'[superlink]\ndefault = "there"\n[superlink.there]\naddress = "{ADDRESS}"\ninsecure = true\n'
+WITH_LONG_HEARTBEAT = """
 import runpy, sys
 from flwr.supercore.corestate import in_memory_corestate, sql_corestate
 in_memory_corestate.HEARTBEAT_DEFAULT_INTERVAL = sql_corestate.HEARTBEAT_DEFAULT_INTERVAL = 300
@@ -34,7 +34,7 @@ sys.argv = sys.argv[1:]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
 """Flower replaces an app's process that needs more than half a minute to start. A busy machine needs longer."""
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "deployed",
     "seed": 3,
     "rounds": 2,
@@ -52,7 +52,7 @@ def machine() -> Iterator[Machine]:
     with network() as net:
         home = net.folder / "home"
         home.mkdir()
-        (home / "config.toml").write_text(THERE)
+        (home / "config.toml").write_text(FLOWER_CONFIG)
         net.environment |= {"FLWR_HOME": str(home), "FLWR_DISABLE_UPDATE_CHECK": "1"}
         net.environment["PATH"] = f"{BIN}:{net.environment['PATH']}"
         yield net.machine("all")
@@ -62,7 +62,7 @@ def _superlink(machine: Machine, *options: str) -> None:
     command = [
         sys.executable,
         "-c",
-        PATIENT,
+        WITH_LONG_HEARTBEAT,
         BIN / "flower-superlink",
         "--insecure",
         "--host",
@@ -79,7 +79,16 @@ def _superlink(machine: Machine, *options: str) -> None:
 def _supernode(machine: Machine, part: int, port: int) -> subprocess.Popen[str]:
     where = ["--superlink", ADDRESS, "--port", 9100 + port]
     config = f"partition-id={part} num-partitions=2"
-    command = [sys.executable, "-c", PATIENT, BIN / "flower-supernode", "--insecure", *where, "--node-config", config]
+    command = [
+        sys.executable,
+        "-c",
+        WITH_LONG_HEARTBEAT,
+        BIN / "flower-supernode",
+        "--insecure",
+        *where,
+        "--node-config",
+        config,
+    ]
     return machine.start(*command, stdout=subprocess.DEVNULL)
 
 
@@ -90,29 +99,27 @@ def _run(machine: Machine, name: str, scenario: dict[str, Any], folder: Path) ->
 
 
 def _summary(run: subprocess.Popen[str], folder: Path, net: Network) -> Any:
-    told, _ = run.communicate()
+    output, _ = run.communicate()
     summary = folder / "run" / "summary.json"
-    assert summary.exists(), told + (net.folder / "log").read_text()
+    assert summary.exists(), output + (net.folder / "log").read_text()
     return json.loads(summary.read_text())
 
 
 def test_flwr_run_in_flowers_simulation_gives_the_serial_results(machine: Machine, tmp_path: Path) -> None:
-    serial = fedsim.run(WORLD, engine__kind="serial", out=tmp_path / "serial").summary
+    serial = fedsim.run(SCENARIO, engine__kind="serial", out=tmp_path / "serial").summary
     (Path(machine.net.environment["FLWR_HOME"]) / "config.toml").unlink()  # Flower writes its own, with two SuperNodes
     _superlink(machine, "--simulation")
-    summary = _summary(_run(machine, "local", WORLD, tmp_path), tmp_path, machine.net)
+    summary = _summary(_run(machine, "local", SCENARIO, tmp_path), tmp_path, machine.net)
     assert summary["engine"] == {**serial["engine"], "kind": "flower"}
     assert summary["params_sha256"] == serial["params_sha256"]
 
 
 @pytest.mark.full
-def test_supernodes_give_the_serial_results_one_of_them_killed_and_one_joining_late(
-    machine: Machine, tmp_path: Path
-) -> None:
-    serial = fedsim.run(WORLD, out=tmp_path / "serial").summary
+def test_killed_and_late_supernodes_do_not_change_the_result(machine: Machine, tmp_path: Path) -> None:
+    serial = fedsim.run(SCENARIO, out=tmp_path / "serial").summary
     _superlink(machine)
     first = _supernode(machine, 0, 0)
-    run = _run(machine, "there", WORLD, tmp_path)
+    run = _run(machine, "there", SCENARIO, tmp_path)
     _supernode(machine, 1, 1)  # joins when the run is already waiting for it
     rounds = tmp_path / "run" / "rounds.csv"
     watch = f"until test -s {rounds} && test $(wc -l < {rounds}) -ge 2; do sleep 0.2; done"

@@ -76,7 +76,7 @@ def test_the_resources_of_host_classes_are_not_available_to_other_hosts(ray: Moc
     assert (hosts(8, 0.0, {}), hosts(8, 0.0, {"phones": 1.0}), hosts(0, 0.0, {})) == (4, 2, 0)
 
 
-def test_a_missing_resource_is_requested_then_named_and_the_request_is_withdrawn(ray: MockCluster) -> None:
+def test_missing_resource_is_requested_then_reported_and_withdrawn(ray: MockCluster) -> None:
     ray.resources({"CPU": 4.0})
     with pytest.raises(CapacityError, match=r"0\.5 GPU.*engine\.capacity_timeout_s") as error:
         count_hosts("auto", 4, 0.5, {}, capacity_s=0.0, notice=pytest.fail)

@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 DRIVER = Path(__file__).with_name("driver.py")
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "machines",
     "seed": 3,
     "rounds": 8,
@@ -50,27 +50,25 @@ def _drive(net: Network, scenario: dict[str, Any], folder: Path, hosts: Any, mac
 
 
 def _summary(driver: Any, net: Network) -> Any:
-    told = [" ".join(words[1:]) for words in lines(driver) if words[:1] == ["done"]]
-    assert told, (net.folder / "log").read_text()
-    return json.loads(told[0])
+    summaries = [" ".join(words[1:]) for words in lines(driver) if words[:1] == ["done"]]
+    assert summaries, (net.folder / "log").read_text()
+    return json.loads(summaries[0])
 
 
 @pytest.mark.parametrize("name", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
-def test_a_machine_cut_off_in_the_middle_and_one_that_joins_late_change_no_result(
-    name: str, net: Network, tmp_path: Path
-) -> None:
-    scenario = WORLD | {"strategy": {"name": name}}
+def test_lost_and_late_machines_do_not_change_the_result(name: str, net: Network, tmp_path: Path) -> None:
+    scenario = SCENARIO | {"strategy": {"name": name}}
     net.head()
     net.worker("one")
-    doomed = net.worker("two")
+    lost = net.worker("two")
     driver = _drive(net, scenario, tmp_path, hosts="auto", machines=3, hold=HOLD)
     serial = fedsim.run(scenario, out=tmp_path / "serial").summary
     assert next(lines(driver), None) == ["held"], (net.folder / "log").read_text()
-    doomed.cut()
+    lost.cut()
     driver.stdin.write("\n")
     driver.stdin.flush()
-    net.worker("three")  # there is no place for the lost host before this one
-    doomed.kill()
+    net.worker("three")  # The lost host cannot be replaced until this machine joins.
+    lost.kill()
     summary = _summary(driver, net)
     assert summary["status"] == "completed"
     assert summary["params_sha256"] == serial["params_sha256"]
@@ -79,8 +77,8 @@ def test_a_machine_cut_off_in_the_middle_and_one_that_joins_late_change_no_resul
 
 
 @pytest.mark.full
-def test_automatic_hosts_are_one_a_core_of_the_cluster_spread_over_its_machines(net: Network, tmp_path: Path) -> None:
-    scenario = WORLD | {"strategy": {"name": "mifa"}}
+def test_auto_hosts_spread_over_all_cores_of_the_cluster(net: Network, tmp_path: Path) -> None:
+    scenario = SCENARIO | {"strategy": {"name": "mifa"}}
     net.head()
     net.worker("one")
     net.worker("two")

@@ -25,6 +25,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.ray,
     pytest.mark.slow,
+    pytest.mark.full,  # The compose file, a Ray cluster, PostgreSQL and the service each have a test of their own.
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
     pytest.mark.skipif(not POSTGRES or PROMETHEUS is None, reason="needs Debian's postgresql and prometheus"),
 ]
@@ -38,7 +39,7 @@ SECRETS = {
 NAMED = ["unshare", "--uts", "sh", "-c", 'hostname "$0"; exec "$@"']
 """Sets the host name as in a container. Ray finds its own address by resolving that name."""
 SET = {**SECRETS, "OBJECT_STORE_BYTES": "100000000"}
-ASK = """
+HTTP_GET = """
 import sys, urllib.request
 request = urllib.request.Request(sys.argv[1], headers={"Authorization": "Bearer " + sys.argv[2]})
 sys.stdout.write(urllib.request.urlopen(request, timeout=120).read().decode())
@@ -56,11 +57,11 @@ SERVICES: dict[str, Any] = yaml.safe_load(_filled((ROOT / "docker-compose.yml").
 
 def _start(machine: Machine, service: str, **swapped: str) -> subprocess.Popen[str]:
     """Run a service's command with its environment. `swapped` replaces paths that exist only in its image."""
-    told = SERVICES[service]
-    words = [*told.get("entrypoint", []), *told["command"]]
+    settings = SERVICES[service]
+    words = [*settings.get("entrypoint", []), *settings["command"]]
     for old, new in swapped.items():
         words = [word.replace(old, new) for word in words]
-    environment = [f"{k}={v}" for k, v in told["environment"].items()]
+    environment = [f"{k}={v}" for k, v in settings["environment"].items()]
     return machine.start(*NAMED, service, "env", *environment, *words, stdout=subprocess.DEVNULL)
 
 
@@ -83,8 +84,8 @@ def _quoted(word: str) -> str:
     return "'" + word.replace("'", "'\\''") + "'"
 
 
-def _ask(machine: Machine, url: str) -> str:
-    done = machine.start(sys.executable, "-c", ASK, url, SECRETS["FEDSIM_TOKEN"])
+def _http_get(machine: Machine, url: str) -> str:
+    done = machine.start(sys.executable, "-c", HTTP_GET, url, SECRETS["FEDSIM_TOKEN"])
     return str(done.communicate()[0])
 
 
@@ -123,12 +124,12 @@ def _postgres(net: Network, machine: Machine) -> None:
     _await(machine, f"pg_isready --host={home} --username=postgres", "postgres")
     command = [POSTGRES[-1].with_name("createdb"), f"--host={home}", "--username=postgres", "fedsim"]
     machine.start(*command).communicate()
-    told = {**SERVICES["postgres"]["environment"], "PGHOST": home}
-    role = machine.start("env", *(f"{k}={v}" for k, v in told.items()), "sh", ROOT / "deploy" / "postgres-role.sh")
+    settings = {**SERVICES["postgres"]["environment"], "PGHOST": home}
+    role = machine.start("env", *(f"{k}={v}" for k, v in settings.items()), "sh", ROOT / "deploy" / "postgres-role.sh")
     role.communicate()
     assert role.returncode == 0
-    asked = "SELECT rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls FROM pg_roles"
-    command = ["psql", f"--host={home}", "--username=postgres", "-Atc", f"{asked} WHERE rolname = 'fedsim'", "fedsim"]
+    query = "SELECT rolsuper, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls FROM pg_roles"
+    command = ["psql", f"--host={home}", "--username=postgres", "-Atc", f"{query} WHERE rolname = 'fedsim'", "fedsim"]
     assert machine.start(*command).communicate()[0].strip() == "f|f|f|f|f"
 
 
@@ -150,21 +151,21 @@ def test_a_run_on_the_cluster_appears_in_the_dashboard_and_in_prometheus(
     run = machines["ray-head"].start(
         *NAMED, "ray-head", "env", *environment, "sh", "-c", f"{command} --out {tmp_path / 'run'}"
     )
-    told, _ = run.communicate()
-    assert run.returncode == 0, told + (net.folder / "log").read_text()[-3000:]
+    output, _ = run.communicate()
+    assert run.returncode == 0, output + (net.folder / "log").read_text()[-3000:]
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     serial = fedsim.run(
         ROOT / "scenarios" / "quickstart.yaml", out=tmp_path / "serial", rounds=6, engine={"kind": "serial"}
     )
     assert summary["params_sha256"] == serial.summary["params_sha256"]
 
-    assert [run["id"] for run in json.loads(_ask(machines["prometheus"], "http://metrics:8080/api/runs"))] == [
+    assert [run["id"] for run in json.loads(_http_get(machines["prometheus"], "http://metrics:8080/api/runs"))] == [
         summary["run"]
     ]
     series = f"http://metrics:8080/api/runs/{summary['run']}/series?metric=train_loss&metric=test_accuracy"
-    curves = json.loads(_ask(machines["prometheus"], series))
+    curves = json.loads(_http_get(machines["prometheus"], series))
     assert set(curves) == {"train_loss", "test_accuracy"}
-    assert "<script" in _ask(machines["prometheus"], "http://metrics:8080/")
+    assert "<script" in _http_get(machines["prometheus"], "http://metrics:8080/")
 
     config = net.folder / "prometheus.yml"
     token = str(net.folder / "token")
@@ -174,5 +175,5 @@ def test_a_run_on_the_cluster_appears_in_the_dashboard_and_in_prometheus(
     scraped = "http://127.0.0.1:9090/api/v1/query?query=fedsim_round"
     found = f"curl -sf '{scraped}' | grep -q {summary['run']}"
     _await(machines["prometheus"], f"bash -c {_quoted(found)}", "prometheus")
-    (sample,) = json.loads(_ask(machines["prometheus"], scraped))["data"]["result"]
+    (sample,) = json.loads(_http_get(machines["prometheus"], scraped))["data"]["result"]
     assert sample["value"][1] == "6"

@@ -71,7 +71,7 @@ def test_only_machines_that_can_run_a_host_are_checked(monkeypatch: pytest.Monke
         check_versions()
 
 
-def test_the_build_of_a_driver_counts_if_its_machine_can_train(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_driver_build_is_checked_if_its_machine_can_train(monkeypatch: pytest.MonkeyPatch) -> None:
     other_build = read_software_versions() | {"torch": read_software_versions()["torch"].partition("+")[0] + "+other"}
     machines = {DRIVER: {}, OTHER: {"CPU": 1.0}}
     mock_cluster(monkeypatch, machines, lambda: other_build)
@@ -93,7 +93,7 @@ def test_a_machine_that_leaves_during_the_check_is_skipped(error: Exception, mon
     assert check_versions().passed == {GOOD}
 
 
-def test_a_machine_that_stays_and_never_answers_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_machine_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     mock_cluster(monkeypatch, {OTHER: {"CPU": 1.0}}, Mock(side_effect=GetTimeoutError()))
     monkeypatch.setattr(version_check, "CHECK_S", 0.0)
     with pytest.raises(ClusterLostError, match="machine c "):

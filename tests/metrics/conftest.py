@@ -26,6 +26,14 @@ def done(round: int, run: str = "a", **values: float) -> RoundDone:
     return RoundDone(run=run, round=round, values=values or {"train_loss": 1.0 / round}, wall_time=float(round))
 
 
+@pytest.fixture
+def closed_address() -> Iterator[str]:
+    """A loopback HOST:PORT that refuses connections. The port is reserved, so no other program can listen on it."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
 def _binaries() -> Path | None:
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
     if found:

@@ -58,7 +58,7 @@ def test_runs_of_very_different_lengths_are_not_drawn_over_rounds():
     ]
 
 
-def test_a_run_without_a_clock_has_no_budgets():
+def test_run_without_simulated_time_has_no_budgets():
     assert place_on_budgets("test_accuracy", [*RUNS], lambda m, label: {} if m == "virtual_s" else read(m, label)) == []
 
 

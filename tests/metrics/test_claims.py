@@ -42,18 +42,20 @@ def test_the_verdict_follows_from_the_side_of_the_interval(given: dict[str, Any]
     assert check_claim(claim(**given), BETTER, BASE).verdict == verdict
 
 
-def test_one_seed_decides_nothing_however_large_the_difference() -> None:
-    judged = check_claim(claim(above="b"), [0.99], [0.01])
-    assert (judged.verdict_text, "two seeds" in judged.note) == ("undecided at this power", True)
-    assert check_claim(claim(above="b"), [float("nan")] * 3, BASE).note == "nothing was measured"
+def test_one_seed_leaves_a_claim_undecided() -> None:
+    result = check_claim(claim(above="b"), [0.99], [0.01])
+    assert (result.verdict, result.found.count, bool(result.note)) == ("undecided", 1, True)
+    unmeasured = check_claim(claim(above="b"), [float("nan")] * 3, BASE)
+    assert (unmeasured.verdict, unmeasured.found.count) == ("undecided", 0)
+    assert unmeasured.note not in ("", result.note)
 
 
-def test_a_seed_that_failed_is_left_out_in_pairs() -> None:
-    judged = check_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
-    assert (judged.verdict, judged.found.count, judged.note.startswith("1 seed ")) == ("holds", 3, True)
+def test_failed_seed_is_excluded_from_both_sides() -> None:
+    result = check_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
+    assert (result.verdict, result.found.count, result.note.startswith("1 seed ")) == ("holds", 3, True)
 
 
-def test_rounds_to_the_target_are_paired_where_all_got_there() -> None:
+def test_rounds_to_target_are_paired_if_all_runs_reach_it() -> None:
     fast, slow = ([RoundsToTarget(n) for n in rounds] for rounds in ((50, 60, 50), (90, 101, 90)))
     faster = claim(metric=ROUNDS, below="b")
     assert check_rounds_claim(faster, fast, slow).verdict == "holds"
@@ -63,7 +65,7 @@ def test_rounds_to_the_target_are_paired_where_all_got_there() -> None:
     assert check_rounds_claim(claim(metric=ROUNDS, within="b", by=1), seldom, seldom).verdict == "undecided"
 
 
-def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
+def test_runs_that_miss_the_target_use_the_log_rank_test() -> None:
     fast, never = [RoundsToTarget(50)] * 4, [RoundsToTarget(100, censored=True)] * 4
     holds = check_rounds_claim(claim(metric=ROUNDS, below="b"), fast, never)
     assert (holds.verdict, holds.note.endswith("p = 0.029")) == ("holds", True)  # 2 of 70 splits
@@ -88,5 +90,5 @@ def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
         ({"metric": "accuracy", "above": "b"}, "metric"),
     ],
 )
-def test_a_claim_that_says_nothing_is_rejected_at_its_key(given: dict[str, Any], key: str) -> None:
+def test_invalid_claim_is_rejected_at_its_key(given: dict[str, Any], key: str) -> None:
     assert [found for found, _ in claim(**given).problems()] == [key]

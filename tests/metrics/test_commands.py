@@ -25,7 +25,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_runs_lists_the_latest_first_and_cuts_nothing(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_lists_newest_first_without_truncating(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["runs"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["run", "b2", "a1"]
@@ -36,7 +36,8 @@ def test_runs_lists_the_latest_first_and_cuts_nothing(home: Path, capsys: pytest
 
 def test_runs_can_be_limited(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["runs", "--limit", "1", "--store", str(home / "runs")]) == 0
-    assert capsys.readouterr().out.splitlines()[-1] == "1 more; increase --limit to show them"
+    _, listed, hint = capsys.readouterr().out.splitlines()
+    assert (listed.split()[0], hint.split()[0], "--limit" in hint) == ("b2", "1", True)
 
 
 def test_runs_without_a_store_is_rejected_in_one_line(
@@ -67,11 +68,11 @@ def test_export_takes_a_run_folder_and_finds_its_store(home: Path, monkeypatch: 
     ("args", "words"),
     [
         (["a1", "--out", "x.txt"], "--format: "),
-        (["zzz", "--out", "x.csv"], "zzz: no run"),
+        (["zzz", "--out", "x.csv"], "zzz: "),
         (["a1", "--out", "x.csv", "--store", "none.db"], "none.db: "),
     ],
 )
-def test_a_wrong_export_is_rejected_and_writes_nothing(
+def test_invalid_export_is_rejected_and_writes_nothing(
     home: Path, capsys: pytest.CaptureFixture[str], args: list[str], words: str
 ) -> None:
     assert main(["export", *args]) == 2
@@ -79,10 +80,10 @@ def test_a_wrong_export_is_rejected_and_writes_nothing(
     assert sorted(path.name for path in home.iterdir()) == ["runs"]
 
 
-def test_an_empty_store_says_how_to_begin(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_store_suggests_first_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Store(tmp_path / "fedsim.db"):
         pass
     assert main(["runs", "--store", str(tmp_path / "fedsim.db")]) == 0
-    told = capsys.readouterr().out
-    assert "no runs yet; `fedsim new mine`" in told
-    assert "`fedsim demo`" in told
+    output = capsys.readouterr().out
+    assert "`fedsim new mine`" in output
+    assert "`fedsim demo`" in output

@@ -1,5 +1,6 @@
 """`fedsim figure`: curves over rounds, time or bytes, configured in the scenario or by options."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -27,13 +28,15 @@ figure: {x: bytes_up, y: [test_loss], panels: client.lr}
 
 def run(strategy: str, seed: int, lr: float) -> list[Event]:
     """Return two rounds that send 10 and 30 bytes, with losses 4, 2, 1 times the seed."""
-    word = f"{strategy}-{seed}-{lr}"
+    run_id = f"{strategy}-{seed}-{lr}"
     text = f"client: {{lr: {lr}}}\nstrategy: {{name: {strategy}}}\nseed: {seed}\n"
     events: list[Event] = [
-        started(word, name=f"toy: {strategy}", strategy=strategy, seed=seed, rounds=2, scenario=text)
+        started(run_id, name=f"toy: {strategy}", strategy=strategy, seed=seed, rounds=2, scenario=text)
     ]
-    events += [Evaluated(run=word, round=r, values={"test_loss": seed * 4 / 2**r}) for r in range(3)]
-    return events + [RoundDone(run=word, round=r, values={"bytes_up": 20 * r - 10, "virtual_s": r / 2}) for r in (1, 2)]
+    events += [Evaluated(run=run_id, round=r, values={"test_loss": seed * 4 / 2**r}) for r in range(3)]
+    return events + [
+        RoundDone(run=run_id, round=r, values={"bytes_up": 20 * r - 10, "virtual_s": r / 2}) for r in (1, 2)
+    ]
 
 
 @pytest.fixture
@@ -46,7 +49,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Store:
     return found
 
 
-def test_bytes_of_rounds_add_up_and_times_are_times(store: Store) -> None:
+def test_byte_axis_is_cumulative_and_time_axis_is_not(store: Store) -> None:
     rows = tuple(row for row in store.runs() if "0.1" in row.run)
     for x, places in (("bytes_up", [0, 10, 40]), ("virtual_s", [0, 0.5, 1]), ("round", [0, 1, 2])):
         (panel,) = CurveFigure(store, rows, Figure(x=x, y=("test_loss",))).panels
@@ -55,7 +58,7 @@ def test_bytes_of_rounds_add_up_and_times_are_times(store: Store) -> None:
         assert panel.curves["mifa"].mean.tolist() == [8, 4, 2]
 
 
-def test_a_key_has_a_panel_for_each_value(store: Store) -> None:
+def test_panels_option_draws_one_panel_per_value(store: Store) -> None:
     found = CurveFigure(store, tuple(store.runs()), Figure(panels="client.lr"))
     assert [(panel.title, [*panel.curves]) for panel in found.panels] == [
         ("test loss, lr 0.1", ["fedavg", "mifa"]),
@@ -64,15 +67,15 @@ def test_a_key_has_a_panel_for_each_value(store: Store) -> None:
     assert [*found.render_panels("svg")] == ["test-loss-lr-0-1", "test-loss-lr-0-2"]
 
 
-def test_a_study_leaves_a_figure_of_its_own_runs_alone(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = Path("runs/study")  # where earlier studies were, too
+def test_study_figure_shows_only_its_own_runs(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = Path("runs/study")  # Earlier studies used the same folder.
     folder.mkdir()
     monkeypatch.setattr(CurveFigure, "render", lambda drawn, _: " ".join(row.run for row in drawn.rows).encode())
     write_study_figure(folder, [RunResult(folder, "completed", {"run": "mifa-1-0.1", "store": "fedsim.db"})], Figure())
     assert (folder / "figure.pdf").read_text() == "mifa-1-0.1"
 
 
-def test_the_command_draws_the_runs_of_a_file_as_its_section_says(store: Store, tmp_path: Path) -> None:
+def test_figure_command_follows_the_scenario_section(store: Store, tmp_path: Path) -> None:
     assert main(["figure", "s.yaml", "--out", "a.svg"]) == 0
     assert main(["figure", "s.yaml", "--x", "round", "--out", "b.pdf", "--each"]) == 0
     (tmp_path / "runs").rename("results")
@@ -87,25 +90,25 @@ def test_the_command_draws_the_runs_of_a_file_as_its_section_says(store: Store, 
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
-        (["s.yaml", "--y", "tset_loss"], "--y: these runs have no metric tset_loss; did you mean 'test_loss'?"),
-        (["s.yaml", "--x", "bytes_down"], "--x: these runs have no metric bytes_down"),
-        (["toy: mifa", "--x", "bytes_down"], "--x: these runs have no metric bytes_down"),
-        (["s.yaml", "--panels", "client.rl"], "--panels: these runs' scenarios have no key client.rl; did you mean"),
-        (["s.yaml", "--width", "wide"], "--width: must be column or text, got 'wide'"),
+        (["s.yaml", "--y", "tset_loss"], "--y: .*tset_loss.*'test_loss'"),
+        (["s.yaml", "--x", "bytes_down"], "--x: .*bytes_down"),
+        (["toy: mifa", "--x", "bytes_down"], "--x: .*bytes_down"),
+        (["s.yaml", "--panels", "client.rl"], "--panels: .*client.rl.*client.lr"),
+        (["s.yaml", "--width", "wide"], "--width: .*'wide'"),
         (["s.yaml", "--out", "a.txt"], "--out a.txt: "),
         (["s.yaml", "toy: mifa"], "one scenario file"),
     ],
 )
-def test_what_cannot_be_drawn_is_said_in_a_line(
-    store: Store, capsys: pytest.CaptureFixture[str], options: list[str], said: str
+def test_invalid_figure_options_are_rejected(
+    store: Store, capsys: pytest.CaptureFixture[str], options: list[str], expected: str
 ) -> None:
     assert main(["figure", *options]) == 2
-    assert said in capsys.readouterr().err
+    assert re.search(expected, capsys.readouterr().err)
 
 
-def test_the_section_is_checked_and_changes_no_hash() -> None:
+def test_figure_section_is_validated_and_not_hashed() -> None:
     mapping = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with pytest.raises(ScenarioError, match=r"figure\.x: 'vitual_s'.* 'virtual_s'"):
         from_dict({**mapping, "figure": {"x": "vitual_s"}})

@@ -17,13 +17,13 @@ def refuse(*_: object) -> None:
     raise OSError(28, "No space left on device")
 
 
-def test_a_file_is_written_whole(tmp_path: Path) -> None:
+def test_atomic_write_replaces_the_file(tmp_path: Path) -> None:
     atomic_write(tmp_path / "x", b"one")
     atomic_write(str(tmp_path / "x"), b"two")
     assert (names(tmp_path), (tmp_path / "x").read_bytes()) == (["x"], b"two")
 
 
-def test_a_link_stays_one_and_a_pipe_is_written_to(tmp_path: Path) -> None:
+def test_atomic_write_follows_links_and_writes_to_pipes(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("x")
     atomic_write(tmp_path / "link", b"linked")
     assert (names(tmp_path), (tmp_path / "x").read_bytes()) == (["link", "x"], b"linked")
@@ -55,7 +55,7 @@ def test_an_interrupt_leaves_no_temporary_file(tmp_path: Path, monkeypatch: pyte
     assert names(tmp_path) == []
 
 
-def test_a_folder_gets_its_name_when_it_is_whole(tmp_path: Path) -> None:
+def test_atomic_folder_appears_only_when_complete(tmp_path: Path) -> None:
     with atomic_folder(tmp_path / "round-1") as folder:
         (folder / "nodes").mkdir()
         (folder / "nodes" / "0").write_bytes(b"h")
@@ -64,7 +64,7 @@ def test_a_folder_gets_its_name_when_it_is_whole(tmp_path: Path) -> None:
     assert (tmp_path / "round-1" / "nodes" / "0").read_bytes() == b"h"
 
 
-def test_a_folder_that_failed_is_not_there(tmp_path: Path) -> None:
+def test_failed_atomic_folder_is_removed(tmp_path: Path) -> None:
     def write_half() -> None:
         with atomic_folder(tmp_path / "round-1") as folder:
             (folder / "a").write_bytes(b"h")
@@ -83,7 +83,7 @@ def test_a_folder_that_exists_is_not_replaced(tmp_path: Path) -> None:
     assert names(tmp_path / "round-1") == ["old"]
 
 
-def test_what_a_killed_process_left_is_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_only_temporary_files_are_cleaned_up(tmp_path: Path) -> None:
     (tmp_path / ".round-1.77.tmp").mkdir()
     (tmp_path / ".summary.json.77.tmp").touch()
     (tmp_path / "notes.tmp").touch()

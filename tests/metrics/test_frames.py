@@ -59,7 +59,7 @@ def test_a_store_is_found_by_file_url_folder_and_run_folder(home: Path) -> None:
 
 
 @pytest.mark.parametrize("word", ["a1", "a", "one"])
-def test_runs_are_chosen_by_id_beginning_or_name(home: Path, word: str) -> None:
+def test_runs_are_selected_by_id_prefix_or_name(home: Path, word: str) -> None:
     assert set(load(home, runs=[word])["run"]) == {"a1"}
 
 
@@ -67,14 +67,14 @@ def test_metrics_can_be_chosen(home: Path) -> None:
     assert set(load(home, metrics=["update_norm"])["run"]) == {"b2"}
 
 
-def test_a_metric_that_no_run_has_gets_a_warning_with_the_near_miss(home: Path) -> None:
+def test_unknown_metric_warns_with_a_suggestion(home: Path) -> None:
     with pytest.warns(UserWarning, match=r"update_nrom.*'update_norm'"):
         load(home, metrics=["update_norm", "update_nrom"])
     with pytest.warns(UserWarning, match="update_norm"):
         load(home, runs=["a1"], metrics=["update_norm"])
 
 
-def test_of_many_runs_only_those_that_the_store_lacks_are_read_from_their_folders(home: Path) -> None:
+def test_only_runs_missing_from_the_store_are_read_from_folders(home: Path) -> None:
     about = {"store": str(home / "fedsim.db")}
     runs = [RunResult(home / name, "completed", about | {"run": run}) for name, run in (("one", "a1"), ("two", "b2"))]
     whole = load_runs(runs)
@@ -85,12 +85,12 @@ def test_of_many_runs_only_those_that_the_store_lacks_are_read_from_their_folder
     assert len(whole) == 5
 
 
-def test_an_unknown_run_is_rejected_with_those_that_exist(home: Path) -> None:
+def test_unknown_run_error_lists_existing_runs(home: Path) -> None:
     with pytest.raises(ScenarioError, match=r"zzz: .* b2 \(two\), a1"):
         load(home, runs=["zzz"])
 
 
-def test_an_ambiguous_beginning_is_rejected(home: Path) -> None:
+def test_ambiguous_id_prefix_is_rejected(home: Path) -> None:
     with Store(home / "fedsim.db") as store:
         store.write([started("a2")])
     with pytest.raises(ScenarioError, match="several run ids"):
@@ -98,13 +98,13 @@ def test_an_ambiguous_beginning_is_rejected(home: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["nothing.db", "."])
-def test_a_place_without_a_store_is_rejected_and_stays_empty(tmp_path: Path, place: str) -> None:
+def test_path_without_a_store_is_rejected_and_not_created(tmp_path: Path, place: str) -> None:
     with pytest.raises(ScenarioError, match="no store"):
         load(tmp_path / place)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_is_no_store_is_rejected_in_words(tmp_path: Path) -> None:
+def test_load_rejects_a_file_that_is_not_a_database(tmp_path: Path) -> None:
     (tmp_path / "x.db").write_text("certainly no database, but long enough to have the header of one" * 20)
     with pytest.raises(ScenarioError, match="file is not a database"):
         load(tmp_path / "x.db")
@@ -116,14 +116,14 @@ def test_an_empty_store_loads_as_an_empty_frame(tmp_path: Path) -> None:
     assert (tuple(frame.columns), len(frame)) == (COLUMNS, 0)
 
 
-def test_rounds_is_the_csv_as_a_wide_frame_exactly(home: Path) -> None:
+def test_rounds_csv_loads_exactly_as_a_wide_frame(home: Path) -> None:
     frame = read_rounds_csv(home / "one")
     assert frame["round"].tolist() == [1, 2, 3]
     assert frame["train_loss"].tolist() == [1.0, 0.5, 1 / 3]
     assert frame["test_loss"].isna().all()
 
 
-def test_rounds_of_no_run_folder_is_rejected(tmp_path: Path) -> None:
+def test_reading_rounds_rejects_a_folder_without_a_run(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"is .* a run folder"):
         read_rounds_csv(tmp_path)
 
@@ -134,7 +134,7 @@ def test_a_run_loads_the_same_from_its_store_and_without_it(home: Path) -> None:
     pd.testing.assert_frame_equal(load_run(home / "one"), stored)
 
 
-def test_a_run_whose_rows_still_wait_in_a_spool_is_read_from_its_folder(home: Path) -> None:
+def test_run_with_undelivered_events_is_read_from_its_folder(home: Path) -> None:
     (home / "one" / "spool.jsonl").touch()
     with Store(home / "fedsim.db") as store:
         store.write([done(1, "a1", train_loss=99.0)])

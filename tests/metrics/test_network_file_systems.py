@@ -122,7 +122,7 @@ def test_an_existing_wal_store_is_converted_and_stays_converted(
             assert journal_mode(file) == "delete"
 
 
-def test_locks_that_other_machines_cannot_see_are_replaced(
+def test_local_only_locks_are_replaced_by_a_lock_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     folder = mount_as("nfs", "rw,nolock", tmp_path, monkeypatch)
@@ -133,9 +133,7 @@ def test_locks_that_other_machines_cannot_see_are_replaced(
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_without_locks_the_spool_of_a_running_run_is_left_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_without_locks_a_running_runs_spool_is_not_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = mount_as("lustre", "rw,localflock", tmp_path, monkeypatch)
     spool = Spool(folder / SPOOL, str(folder / "fedsim.db"))
     spool.append([started(), done(1)])

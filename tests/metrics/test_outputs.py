@@ -27,9 +27,9 @@ SCENARIO: dict[str, Any] = {
 }
 
 
-@pytest.fixture(params=["runs/all.db", "sqlite:///runs/all.db"])
+@pytest.fixture(params=["sqlite:///runs/all.db", pytest.param("runs/all.db", marks=pytest.mark.full)])
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Path:
-    """A project with a finished run whose outputs have relative paths; one stands elsewhere by now."""
+    """A project with a finished run whose output paths are relative. The working directory is outside the project."""
     (tmp_path / "w").mkdir()
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "w")
@@ -43,14 +43,14 @@ def reached(store: Path) -> list[tuple[str, int]]:
         return [(row.status, row.round) for row in opened.runs()]
 
 
-def test_a_resume_from_elsewhere_goes_on_with_the_run_s_own_checkpoints_and_store(project: Path) -> None:
+def test_resume_from_another_directory_uses_the_original_paths(project: Path) -> None:
     assert main(["resume", "../w/results/a", "--rounds", "6", "--quiet"]) == 0
     assert reached(project / "runs" / "all.db") == [("completed", 6)]
     assert sorted(path.name for path in (project / "ck").glob("*/round-*"))[-1] == "round-00000006"
     assert os.listdir() == []
 
 
-def test_a_project_that_was_moved_goes_on_in_its_new_place(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_moved_project_resumes_in_its_new_location(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     moved = project.rename(project.parent / "elsewhere" / "moved")
     monkeypatch.chdir(moved)
     assert main(["resume", "results/a", "--rounds", "6", "--quiet"]) == 0
@@ -59,7 +59,7 @@ def test_a_project_that_was_moved_goes_on_in_its_new_place(project: Path, monkey
     assert set(fedsim.load("results/a")["round"]) == {*range(7)}
 
 
-def test_a_run_that_did_not_note_where_it_began_goes_on_where_one_stands(
+def test_run_without_recorded_start_folder_uses_the_working_directory(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     note = project / "results" / "a" / ".run.json"
@@ -82,23 +82,19 @@ def test_a_run_that_did_not_note_where_it_began_goes_on_where_one_stands(
     ],
     ids=lambda command: command("")[0],
 )
-def test_the_folder_of_a_run_leads_every_command_to_its_store(
-    project: Path, command: Callable[[str], list[str]]
-) -> None:
+def test_every_command_finds_the_store_from_the_run_folder(project: Path, command: Callable[[str], list[str]]) -> None:
     assert main(command("../w/results/a")) == 0
     assert not (project / "results" / "fedsim.db").exists()
 
 
-def test_who_deletes_a_copy_keeps_the_original(project: Path) -> None:
+def test_deleting_a_copied_run_keeps_the_original(project: Path) -> None:
     shutil.copytree(project / "results" / "a", project / "results" / "copy")
     assert main(["delete", "../w/results/copy", "--folders", "--yes"]) == 2
     assert (project / "results" / "a" / "rounds.csv").exists()
     assert reached(project / "runs" / "all.db") == [("completed", 4)]
 
 
-def test_a_run_of_python_is_read_after_a_change_of_the_working_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_run_object_is_readable_after_changing_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     run = fedsim.run(SCENARIO, out="a", metrics__store="all.db")
     monkeypatch.chdir("/")
@@ -107,7 +103,7 @@ def test_a_run_of_python_is_read_after_a_change_of_the_working_folder(
 
 
 @pytest.mark.parametrize("form", ["runs", "./runs/all.db", "~/runs/all.db", "~/results/a", "sqlite:///runs/all.db"])
-def test_every_command_understands_a_store_alike(
+def test_every_command_accepts_the_same_store_addresses(
     project: Path, form: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from fedsim.cli.results.serve import _open

@@ -28,7 +28,7 @@ def sent(each: float) -> Any:
     return [(ROUNDS, np.full(4, each)), (ROUNDS, np.full(4, 3 * each))]
 
 
-def test_a_curve_is_moved_to_the_bytes_of_its_rounds() -> None:
+def test_curves_are_plotted_against_cumulative_bytes() -> None:
     moved = plot_against_bytes(panel("whole", "coded"), {"whole": sent(1e6), "coded": sent(1e4)})
     assert moved is not None
     assert moved.title == "test accuracy over bytes"
@@ -39,14 +39,14 @@ def test_a_curve_is_moved_to_the_bytes_of_its_rounds() -> None:
     assert "test accuracy over bytes" in page("s", [moved])
 
 
-def test_lines_that_send_as_much_are_not_drawn_over_bytes() -> None:
+def test_equal_traffic_gets_no_plot_against_bytes() -> None:
     assert plot_against_bytes(panel("a", "b"), {"a": sent(1e6), "b": sent(1e6)}) is None
     assert plot_against_bytes(panel("a"), {"a": sent(1e6)}) is None
     assert plot_against_bytes(panel("a", "b"), {"a": sent(1e6), "b": []}) is None
 
 
 @pytest.mark.slow
-def test_a_comparison_of_codecs_draws_them_over_bytes_by_itself(tmp_path: Path) -> None:
+def test_codec_comparison_adds_a_plot_against_bytes(tmp_path: Path) -> None:
     scenario = {
         "name": "codecs",
         "rounds": 2,
@@ -58,8 +58,8 @@ def test_a_comparison_of_codecs_draws_them_over_bytes_by_itself(tmp_path: Path) 
     }
     found = fedsim.compare(scenario, seeds=[1], out=tmp_path / "all")
     assert found.panels[-1].title == "test accuracy over bytes"
-    told = (tmp_path / "all" / "comparison.html").read_text()
-    assert re.search("test accuracy over bytes", told)
+    html = (tmp_path / "all" / "comparison.html").read_text()
+    assert re.search("test accuracy over bytes", html)
 
 
 def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
@@ -76,10 +76,10 @@ def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
-def test_gossip_is_drawn_over_what_its_nodes_send_each_other(tmp_path: Path) -> None:
+def test_gossip_is_plotted_against_traffic_between_clients(tmp_path: Path) -> None:
     lines = [{"name": k, "strategy": {"name": "gossip", "topology": {"kind": k}}} for k in ("ring", "complete")]
-    world = {"name": "g", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
-    last = fedsim.compare(world | {"compare": lines}, seeds=[1], out=tmp_path / "all").panels[-1]
+    scenario = {"name": "g", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
+    last = fedsim.compare(scenario | {"compare": lines}, seeds=[1], out=tmp_path / "all").panels[-1]
     assert isinstance(last, Panel)
     message = 650 * 4 + 2 * 8  # the model, and two moments in float64
     assert [curve.rounds[-1] for curve in last.curves.values()] == [2 * edges * message for edges in (8, 12)]

@@ -44,13 +44,13 @@ def test_one_seed_has_a_mean_and_no_interval() -> None:
     assert isnan(found.high)
 
 
-def test_runs_without_a_value_are_left_out_and_counted() -> None:
+def test_non_finite_values_are_excluded_from_intervals() -> None:
     assert t_interval([1.0, nan, 3.0, float("inf")]).count == 2
     assert t_interval([1.0, nan, 3.0]).mean == 2.0
     assert isnan(t_interval([nan]).mean)
 
 
-def test_pairing_removes_what_the_seeds_have_in_common() -> None:
+def test_pairing_removes_variation_shared_by_seeds() -> None:
     seeds, extra = np.array([10.0, 50.0, 90.0, 130.0]), np.array([1.0, 2.0, 1.0, 2.0])
     found = paired_difference(seeds + extra, seeds)  # mean 1.5, s^2 = 1/3, s / sqrt(4) = 0.2887
     assert found.mean == 1.5
@@ -68,17 +68,17 @@ def test_the_p_value_is_that_of_the_paired_t_test() -> None:
     assert found.low == pytest.approx(0.0, abs=1e-6)
 
 
-def test_a_seed_that_only_one_of_the_two_has_does_not_count() -> None:
+def test_unpaired_seeds_are_excluded() -> None:
     found = paired_difference([1.0, 2.0, nan, 4.0], [0.0, nan, 0.0, 3.0])
     assert (found.mean, found.count) == (1.0, 2)
 
 
-def test_equal_runs_differ_by_nothing() -> None:
+def test_equal_runs_have_zero_difference() -> None:
     found = paired_difference([1.0, 2.0, 3.0], [1.0, 2.0, 3.0])
     assert (found.mean, found.low, found.high, found.p_value, found.verdict) == (0.0, 0.0, 0.0, 1.0, "")
 
 
-def test_a_constant_difference_is_certain() -> None:
+def test_constant_difference_has_p_value_zero() -> None:
     found = paired_difference([2.0, 3.0], [1.0, 2.0])
     assert (found.mean, found.p_value, found.verdict) == (1.0, 0.0, "above")
 
@@ -90,7 +90,7 @@ def test_a_difference_of_one_seed_has_no_verdict() -> None:
     assert isnan(found.p_value)
 
 
-def test_holm_multiplies_the_smallest_p_by_their_number_and_never_decreases() -> None:
+def test_holm_adjustment_is_scaled_and_monotonic() -> None:
     assert adjust_by_holm([0.02, 0.01, 0.9, 0.03]) == pytest.approx([0.06, 0.04, 0.9, 0.06])
     assert adjust_by_holm([0.6, 0.7]) == [1.0, 1.0]
     found = adjust_by_holm([nan, 0.01])
@@ -98,7 +98,7 @@ def test_holm_multiplies_the_smallest_p_by_their_number_and_never_decreases() ->
     assert found[1] == 0.01
 
 
-def test_the_first_round_at_the_target_counts_even_if_it_is_lost_again() -> None:
+def test_first_round_that_reaches_the_target_counts() -> None:
     assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher=True) == RoundsToTarget(5, apart=5)
     assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher=False) == RoundsToTarget(5, apart=5)
 
@@ -118,7 +118,7 @@ def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
         ([10], [20], 1, (-10, nan, nan, nan)),
     ],
 )
-def test_rounds_to_a_target_are_known_up_to_the_evaluation_before(
+def test_rounds_to_target_interval_covers_the_evaluation_gap(
     ours: list[int], theirs: list[int], times: float, expected: tuple[float, ...]
 ) -> None:
     found = compute_rounds_difference(
@@ -127,7 +127,7 @@ def test_rounds_to_a_target_are_known_up_to_the_evaluation_before(
     assert (found.mean, found.low, found.high, found.p_value) == pytest.approx(expected, nan_ok=True)
 
 
-def test_the_log_rank_test_is_that_of_paper_and_pencil() -> None:
+def test_log_rank_test_matches_a_worked_example() -> None:
     # at risk 4, 3, 2, 1, of which ours 2, 1, 1, 0, and one reaches it each time: ours less expected is
     # 2 - (1/2 + 1/3 + 1/2), and the variance 1/4 + 2/9 + 1/4
     z = (2 - 4 / 3) / (13 / 18) ** 0.5
@@ -162,16 +162,16 @@ def test_the_log_rank_p_value_with_one_event_time_is_fishers_exact_test(seeds: i
     assert log_rank(ours, theirs) == pytest.approx(expected, abs=tolerance)
 
 
-def test_all_at_the_target_in_the_same_round_are_equally_soon() -> None:
+def test_identical_rounds_to_target_have_p_value_one() -> None:
     assert log_rank([RoundsToTarget(5), RoundsToTarget(5)], [RoundsToTarget(5), RoundsToTarget(5)]) == 1.0
 
 
-def test_one_seed_makes_no_test_nor_do_runs_that_were_never_followed_together() -> None:
+def test_log_rank_needs_two_seeds_and_overlapping_rounds() -> None:
     assert isnan(log_rank([RoundsToTarget(5)], [RoundsToTarget(6)]))
     assert isnan(log_rank([RoundsToTarget(8, censored=True)] * 5, [RoundsToTarget(20)] * 5))
 
 
-def test_the_median_is_the_round_by_which_half_of_the_seeds_were_there() -> None:
+def test_median_is_the_round_by_which_half_reach_the_target() -> None:
     late = RoundsToTarget(50, censored=True)
     assert compute_median_rounds([RoundsToTarget(30), RoundsToTarget(10), RoundsToTarget(20)]) == RoundsToTarget(20)
     assert compute_median_rounds([RoundsToTarget(10), RoundsToTarget(20), late, late]) == RoundsToTarget(20)
@@ -188,7 +188,7 @@ def test_a_band_is_the_interval_of_every_round() -> None:
     assert found.high.tolist() == pytest.approx([expected.high, 5.0])
 
 
-def test_a_seed_that_has_ended_stays_in_the_mean_but_where_it_was_not_finite() -> None:
+def test_finished_seed_stays_in_the_mean_unless_non_finite() -> None:
     long, short = (np.array([0, 1, 2]), np.array([1.0, 1.0, 4.0])), (np.array([0, 1]), np.array([3.0, 2.0]))
     found = compute_band([long, short, (np.array([0, 1]), np.array([5.0, nan]))])
     assert found.count.tolist() == [3, 2, 2]
@@ -196,7 +196,7 @@ def test_a_seed_that_has_ended_stays_in_the_mean_but_where_it_was_not_finite() -
     assert compute_band([long, short], ended=False).count.tolist() == [2, 2, 1]  # one that goes on is not there yet
 
 
-def test_a_long_curve_is_thinned_to_means_of_stretches() -> None:
+def test_long_curve_is_downsampled_to_bin_means() -> None:
     rounds = np.arange(1, 1001)
     found = compute_band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], places=10)
     assert len(found.rounds) == 10
@@ -204,5 +204,5 @@ def test_a_long_curve_is_thinned_to_means_of_stretches() -> None:
     assert found.mean == pytest.approx(found.rounds + 1.0)
 
 
-def test_no_seeds_make_no_curve() -> None:
+def test_band_without_seeds_is_empty() -> None:
     assert len(compute_band([]).rounds) == 0

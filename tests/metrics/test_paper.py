@@ -50,7 +50,7 @@ CLEAR = {"fed_avg": [0.60, 0.62, 0.64], "b&c": [0.70, 0.725, 0.74], "mifa": [0.6
 CLOSE = {**CLEAR, "mifa": [0.60, 0.75, 0.80]}
 
 
-def test_the_best_is_bold_where_it_beats_every_other_by_the_paired_test(tmp_path: Path) -> None:
+def test_winner_is_bold_if_it_beats_all_others_significantly(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR)
     assert find_significant_winner(found, found.measures[0]) == "b&c"
     assert as_tex(found).count(r"\mathbf{") == 1
@@ -58,7 +58,7 @@ def test_the_best_is_bold_where_it_beats_every_other_by_the_paired_test(tmp_path
     assert "| b&c | **0.722** ± 0.050 |" in as_markdown(found)
 
 
-def test_a_higher_mean_that_the_test_does_not_tell_apart_is_not_bold(tmp_path: Path) -> None:
+def test_insignificant_winner_is_not_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE)
     assert paired_difference(CLOSE["b&c"], CLOSE["fed_avg"]).p_value < 0.05  # the baseline alone is beaten
     assert paired_difference(CLOSE["b&c"], CLOSE["mifa"]).p_value > 0.05
@@ -73,12 +73,12 @@ def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
     assert r"test loss $\downarrow$" in as_tex(found)
 
 
-def test_the_rounding_of_equal_values_is_no_interval(tmp_path: Path) -> None:
+def test_rounding_error_gives_no_interval(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [4 / 3, 4 / 3, 4 / 3 + 4e-16]}, metric="test_loss")
     assert "| a | 1.333 ± 0 |" in as_markdown(found)
 
 
-def test_a_mean_says_of_how_many_seeds_it_is_where_some_have_none(tmp_path: Path) -> None:
+def test_table_shows_seed_counts_if_values_are_missing(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [0.5, 0.6, np.nan], "b": [0.5, 0.6, 0.7]})
     table = build_tables(found)[0]
     assert (table.header[2], [row[2] for row in table.rows]) == ("seeds", ["2/3", "3/3"])
@@ -87,7 +87,7 @@ def test_a_mean_says_of_how_many_seeds_it_is_where_some_have_none(tmp_path: Path
     assert "seeds" not in build_tables(compared(tmp_path / "all", CLEAR))[0].header
 
 
-def test_the_untrained_model_is_in_no_mean_of_the_last_evaluations(tmp_path: Path) -> None:
+def test_initial_model_is_excluded_from_the_last_evaluations(tmp_path: Path) -> None:
     found = replace(compared(tmp_path, CLEAR), last=3)
     assert found.table.loc["fed_avg", "test_accuracy"] == pytest.approx(0.62)
     assert "mean of the last 1 evaluations, although 3 were requested" in build_tables(found)[0].title
@@ -105,14 +105,14 @@ def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
     assert "$0.7$" in as_tex(found)
 
 
-def test_a_strategy_whose_runs_all_failed_has_a_dash_and_is_not_compared_with(tmp_path: Path) -> None:
+def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
     assert find_significant_winner(found, found.measures[0]) == "b&c"
     assert re.search(r"^mifa & -- &", as_tex(found), re.MULTILINE)
     assert "3 failed runs" in as_markdown(found)
 
 
-def test_the_latex_table_is_booktabs_with_as_many_cells_in_every_row_as_columns(tmp_path: Path) -> None:
+def test_latex_table_uses_booktabs_with_complete_rows(tmp_path: Path) -> None:
     lines = [line for line in as_tex(compared(tmp_path, CLEAR)).splitlines() if not line.startswith("%")]
     assert lines[0] == r"\begin{tabular}{lrr}"
     assert [lines[k] for k in (1, 3, -2, -1)] == [r"\toprule", r"\midrule", r"\bottomrule", r"\end{tabular}"]
@@ -175,7 +175,7 @@ def test_the_same_input_gives_the_same_bytes(kind: str) -> None:
     assert render_vector_figure("x", panels(), kind) == render_vector_figure("x", panels(), kind)  # type: ignore[arg-type]
 
 
-def test_a_band_of_an_accuracy_ends_at_0_and_at_1(tmp_path: Path) -> None:
+def test_accuracy_band_is_clipped_to_0_and_1(tmp_path: Path) -> None:
     found = compared(tmp_path, {"fedavg": [0.5, 0.99, 0.999]})
     raw = compute_band(found.series("test_accuracy", "fedavg"))
     curve = found.curves("test_accuracy")["fedavg"]
@@ -184,7 +184,7 @@ def test_a_band_of_an_accuracy_ends_at_0_and_at_1(tmp_path: Path) -> None:
     assert curve.low.min() >= 0
 
 
-def test_a_band_of_a_loss_ends_at_0(tmp_path: Path) -> None:
+def test_loss_band_is_clipped_at_0(tmp_path: Path) -> None:
     found = compared(tmp_path, {"fedavg": [0.01, 0.5, 3.0]}, metric="test_loss")
     assert compute_band(found.series("test_loss", "fedavg")).low[-1] < 0
     assert found.curves("test_loss")["fedavg"].low[-1] == 0

@@ -108,13 +108,13 @@ def test_two_writers_work_through_pgbouncer(pgbouncer: str) -> None:
 
 
 def test_a_missing_driver_stops_a_new_run_but_not_a_resumed_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed_address: str
 ) -> None:
     monkeypatch.setattr(engines, "find_spec", lambda name: None)
     with pytest.raises(ScenarioError, match=r"^metrics\.store: .*psycopg"):
-        DatabaseSink("postgresql://me@127.0.0.1:1/lab", tmp_path / SPOOL)
+        DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL)
     (tmp_path / "rounds.csv").touch()
-    sink = DatabaseSink("postgresql://me@127.0.0.1:1/lab", tmp_path / SPOOL)
+    sink = DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL)
     sink.write([started()])
     sink.close()
     assert (tmp_path / SPOOL).exists()

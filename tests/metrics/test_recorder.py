@@ -1,4 +1,4 @@
-"""Recording never slows or stops a run, and loses nothing: the store locked, full, broken, gone, and back again."""
+"""Recording never slows or stops a run, and loses no events when the database is locked, full, damaged or missing."""
 
 import os
 import subprocess
@@ -32,7 +32,7 @@ def expected(rounds: int) -> Table:
     return [("a", r, "train_loss", 1.0 / r) for r in range(1, rounds + 1)]
 
 
-def tell(recorder: Recorder, first: int, last: int) -> None:
+def emit_rounds(recorder: Recorder, first: int, last: int) -> None:
     for r in range(first, last + 1):
         recorder.emit(done(r))
 
@@ -66,7 +66,7 @@ connection.close()
 
 @pytest.fixture
 def lock(file: Path) -> Iterator[Callable[[], Callable[[], None]]]:
-    """Let another process hold BEGIN EXCLUSIVE; the function that is returned makes it let go."""
+    """A function that locks the database from another process, and returns a function that releases the lock."""
     with ExitStack() as stack:
 
         def locked() -> Callable[[], None]:
@@ -79,18 +79,18 @@ def lock(file: Path) -> Iterator[Callable[[], Callable[[], None]]]:
         yield locked
 
 
-class Listening(Sink):
-    """Keeps what it hears."""
+class RecordingSink(Sink):
+    """A sink that keeps the events that it receives."""
 
     interval_s = 0.0
 
     def __init__(self) -> None:
-        self.heard: list[Event] = []
+        self.received: list[Event] = []
         self.rescued: list[Event] = []
         self.closed = False
 
     def write(self, events: Sequence[Event]) -> None:
-        self.heard.extend(events)
+        self.received.extend(events)
 
     def close(self) -> None:
         self.closed = True
@@ -99,7 +99,7 @@ class Listening(Sink):
         self.rescued.extend(events)
 
 
-class Hanging(Listening):
+class HangingSink(RecordingSink):
     """Hangs in `write` until it is released."""
 
     def __init__(self) -> None:
@@ -112,67 +112,67 @@ class Hanging(Listening):
         super().write(events)
 
 
-class Raising(Listening):
-    """Fails at once."""
+class FailingSink(RecordingSink):
+    """A sink whose `write` always raises an error."""
 
     def write(self, events: Sequence[Event]) -> None:
         raise RuntimeError("the port is taken")
 
 
-def test_flush_waits_until_every_sink_has_read_everything() -> None:
-    sinks = [Listening(), Listening()]
+def test_flush_waits_for_every_sink() -> None:
+    sinks = [RecordingSink(), RecordingSink()]
     with Recorder(sinks) as recorder:
-        tell(recorder, 1, 100)
+        emit_rounds(recorder, 1, 100)
         assert recorder.flush()
-        assert [[e.round for e in sink.heard if isinstance(e, RoundDone)] for sink in sinks] == [
+        assert [[e.round for e in sink.received if isinstance(e, RoundDone)] for sink in sinks] == [
             list(range(1, 101))
         ] * 2
 
 
-def test_closing_reads_everything_and_finishes_the_sinks() -> None:
-    sink = Listening()
+def test_close_delivers_all_events_and_closes_the_sinks() -> None:
+    sink = RecordingSink()
     recorder = Recorder([sink])
-    tell(recorder, 1, 5)
+    emit_rounds(recorder, 1, 5)
     assert recorder.close()
     assert recorder.close()
     assert recorder.flush()
-    assert (len(sink.heard), sink.closed) == (5, True)
+    assert (len(sink.received), sink.closed) == (5, True)
 
 
-def test_a_value_that_is_not_registered_is_our_mistake() -> None:
+def test_emit_rejects_an_unregistered_metric() -> None:
     with Recorder([]) as recorder, pytest.raises(AssertionError, match="no_such_metric"):
         recorder.emit(done(1, no_such_metric=1.0))
 
 
-def test_a_sink_that_fails_is_left_out_with_one_warning_and_others_go_on(caplog: pytest.LogCaptureFixture) -> None:
-    good = Listening()
-    with Recorder([Raising(), good]) as recorder:
-        tell(recorder, 1, 1)
+def test_failing_sink_is_disabled_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    good = RecordingSink()
+    with Recorder([FailingSink(), good]) as recorder:
+        emit_rounds(recorder, 1, 1)
         recorder.flush()
-        tell(recorder, 2, 2)
+        emit_rounds(recorder, 2, 2)
         recorder.flush()
-    assert len(good.heard) == 2
+    assert len(good.received) == 2
     assert caplog.text.count("the port is taken") == 1
 
 
-def test_a_sink_that_hangs_neither_slows_the_run_nor_loses_what_it_did_not_read() -> None:
-    sink = Hanging()
+def test_hanging_sink_does_not_block_and_its_events_are_rescued() -> None:
+    sink = HangingSink()
     recorder = Recorder([sink])
-    tell(recorder, 1, 1)
+    emit_rounds(recorder, 1, 1)
     assert sink.entered.wait(30)
-    tell(recorder, 2, 50)
+    emit_rounds(recorder, 2, 50)
     assert not recorder.flush(timeout_s=0.01)
     assert not recorder.close(timeout_s=0.01)
     assert len(sink.rescued) == 50
     sink.release.set()
 
 
-def test_a_quiet_run_is_in_the_store_and_leaves_no_spool(
+def test_successful_run_is_stored_without_a_spool(
     database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     with Recorder([database()]) as recorder:
         recorder.emit(started())
-        tell(recorder, 1, 20)
+        emit_rounds(recorder, 1, 20)
         recorder.flush()
         assert table(file) == expected(20)
         recorder.emit(RunEnded(run="a", status="completed"))
@@ -185,11 +185,11 @@ def test_a_quiet_run_is_in_the_store_and_leaves_no_spool(
 def test_a_run_on_postgresql_is_in_the_store(address: str, tmp_path: Path) -> None:
     with Recorder([DatabaseSink(address, tmp_path / "spool.jsonl")]) as recorder:
         recorder.emit(started())
-        tell(recorder, 1, 20)
+        emit_rounds(recorder, 1, 20)
     assert table(address) == expected(20)
 
 
-def test_while_the_store_is_locked_events_wait_in_the_spool_and_come_home_after(
+def test_events_are_spooled_while_the_store_is_locked(
     database: Callable[[], DatabaseSink],
     file: Path,
     spool: Path,
@@ -198,22 +198,22 @@ def test_while_the_store_is_locked_events_wait_in_the_spool_and_come_home_after(
 ) -> None:
     with Recorder([database()]) as recorder:
         recorder.emit(started())
-        tell(recorder, 1, 5)
+        emit_rounds(recorder, 1, 5)
         recorder.flush()
         release = lock()
-        tell(recorder, 6, 10)
+        emit_rounds(recorder, 6, 10)
         assert recorder.flush()
         assert spool.exists()
-        tell(recorder, 11, 15)
+        emit_rounds(recorder, 11, 15)
         assert recorder.flush()
         release()
-        tell(recorder, 16, 20)
+        emit_rounds(recorder, 16, 20)
     assert table(file) == expected(20)
     assert not spool.exists()
-    assert caplog.text.count("cannot be written") == 1
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_a_store_locked_to_the_end_leaves_a_spool_that_the_next_run_brings_home(
+def test_next_run_delivers_the_spool_of_a_locked_store(
     database: Callable[[], DatabaseSink],
     file: Path,
     spool: Path,
@@ -224,42 +224,42 @@ def test_a_store_locked_to_the_end_leaves_a_spool_that_the_next_run_brings_home(
     release = lock()
     with Recorder([database()]) as recorder:
         recorder.emit(started())
-        tell(recorder, 1, 10)
+        emit_rounds(recorder, 1, 10)
     assert caplog.records[-1].levelname == "WARNING"
     assert str(spool) in caplog.messages[-1]
     assert str(file) in caplog.messages[-1]
     release()
     assert table(file) == []
-    neighbour = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
-    neighbour.write([started("b")])
-    neighbour.close()
+    neighbor = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
+    neighbor.write([started("b")])
+    neighbor.close()
     assert table(file) == expected(10)
     assert not spool.exists()
 
 
 @pytest.mark.parametrize("runs", ["study", "../elsewhere"])
-def test_a_spool_in_a_study_or_away_from_its_store_comes_home_too(file: Path, runs: str) -> None:
+def test_spool_in_a_study_or_another_folder_is_delivered(file: Path, runs: str) -> None:
     (file.parent / runs / "one").mkdir(parents=True)
     left = Spool(file.parent / runs / "one" / "spool.jsonl", str(file))
     left.append([started(), done(1)])
     left.close()
-    neighbour = DatabaseSink(file, file.parent / ("two" if runs == "study" else f"{runs}/two") / "spool.jsonl")
-    neighbour.write([started("b")])
-    neighbour.close()
+    neighbor = DatabaseSink(file, file.parent / ("two" if runs == "study" else f"{runs}/two") / "spool.jsonl")
+    neighbor.write([started("b")])
+    neighbor.close()
     assert table(file) == expected(1)
 
 
-def test_a_neighbor_does_not_take_a_spool_that_waits_for_another_store(file: Path, spool: Path) -> None:
+def test_spool_for_another_store_is_not_delivered(file: Path, spool: Path) -> None:
     elsewhere = Spool(spool, "postgresql://db/fedsim")
     elsewhere.append([started(), done(1)])
     elsewhere.close()
-    neighbour = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
-    neighbour.write([started("b")])
-    neighbour.close()
+    neighbor = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
+    neighbor.write([started("b")])
+    neighbor.close()
     assert (table(file), spool.exists()) == ([], True)
 
 
-def test_a_resumed_run_delivers_what_its_killed_self_spooled_before_anything_new(
+def test_resumed_run_delivers_its_old_spool_first(
     database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     before = Spool(spool)
@@ -268,30 +268,30 @@ def test_a_resumed_run_delivers_what_its_killed_self_spooled_before_anything_new
     with Recorder([database()]) as recorder:
         recorder.emit(started())
         recorder.discard_after("a", 1)
-        tell(recorder, 2, 3)
+        emit_rounds(recorder, 2, 3)
     assert table(file) == expected(3)
 
 
 @pytest.mark.parametrize(
     "content", [b"garbage, and long enough for a header of a database " * 40, b"SQLite format 3\0"]
 )
-def test_a_file_that_is_no_database_costs_one_warning_and_a_spool(
+def test_damaged_store_warns_once_and_spools_events(
     database: Callable[[], DatabaseSink], file: Path, spool: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     file.write_bytes(content)
     with Recorder([database()]) as recorder:
         recorder.emit(started())
-        tell(recorder, 1, 3)
+        emit_rounds(recorder, 1, 3)
         recorder.flush()
-        tell(recorder, 4, 6)
+        emit_rounds(recorder, 4, 6)
     assert file.read_bytes() == content
-    assert caplog.text.count("cannot be written") == 1
+    assert caplog.text.count("not a database") + caplog.text.count("malformed") == 1  # SQLite's own messages
     file.unlink()
     found: list[Event] = []
     assert Spool(spool).deliver(found.extend) == 7
 
 
-def test_a_folder_in_place_of_the_store_costs_a_spool(
+def test_events_are_spooled_if_the_store_is_a_folder(
     database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     file.mkdir()
@@ -300,7 +300,7 @@ def test_a_folder_in_place_of_the_store_costs_a_spool(
     assert spool.exists()
 
 
-def test_a_newer_store_is_left_alone(
+def test_events_are_spooled_if_the_store_is_newer(
     database: Callable[[], DatabaseSink], file: Path, spool: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Store(file) as store, store.writing() as connection:
@@ -311,9 +311,7 @@ def test_a_newer_store_is_left_alone(
     assert spool.exists()
 
 
-def test_a_full_store_costs_a_spool_and_takes_it_when_there_is_room(
-    file: Path, spool: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_store_receives_spooled_events_later(file: Path, spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sink = DatabaseSink(file, spool)
     sink.write([started(), done(1)])
     store, _ = sink._shared.open_store()
@@ -328,7 +326,7 @@ def test_a_full_store_costs_a_spool_and_takes_it_when_there_is_room(
     assert not spool.exists()
 
 
-def test_a_store_that_was_removed_is_made_anew_and_knows_the_run(file: Path, spool: Path) -> None:
+def test_removed_store_is_recreated_with_the_run(file: Path, spool: Path) -> None:
     sink = DatabaseSink(file, spool)
     sink.write([started(), done(1)])
     for path in file.parent.glob("fedsim.db*"):
@@ -344,21 +342,21 @@ def test_the_runs_of_a_process_share_one_connection_and_the_last_one_closes_it(f
     sinks = [DatabaseSink(file, tmp_path / str(number) / "spool.jsonl") for number in range(20)]
     for number, sink in enumerate(sinks):
         sink.write([started(f"run-{number}"), done(1, f"run-{number}")])
-    assert held_open(file) == 1
+    assert count_open_handles(file) == 1
     assert sinks[0].interval_s < sinks[-1].interval_s <= 2.0  # the more there are, the fewer transactions each has
     for sink in sinks:
-        assert held_open(file) == 1
+        assert count_open_handles(file) == 1
         sink.close()
-    assert held_open(file) == 0
+    assert count_open_handles(file) == 0
     assert len(table(file)) == 20
 
 
-def held_open(file: Path) -> int:
+def count_open_handles(file: Path) -> int:
     """Return how often this process has a file open."""
     return sum(path == str(file) for path in map(os.path.realpath, Path("/proc/self/fd").iterdir()))
 
 
-def test_when_store_and_spool_both_reject_events_stay_in_memory(file: Path, tmp_path: Path) -> None:
+def test_events_stay_in_memory_if_store_and_spool_fail(file: Path, tmp_path: Path) -> None:
     file.mkdir(parents=True)
     sink = DatabaseSink(file, tmp_path / "nowhere" / "spool.jsonl")
     sink.write([started(), done(1)])
@@ -368,14 +366,16 @@ def test_when_store_and_spool_both_reject_events_stay_in_memory(file: Path, tmp_
     assert table(file) == expected(2)
 
 
-def test_an_address_that_is_none_is_rejected_before_the_run(tmp_path: Path) -> None:
+def test_sink_rejects_an_invalid_store_address(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="mysql"):
         DatabaseSink("mysql://x/y", tmp_path / "spool.jsonl")
 
 
-def test_an_unreachable_server_costs_a_spool(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_events_are_spooled_if_the_server_is_unreachable(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, closed_address: str
+) -> None:
     spool = tmp_path / "spool.jsonl"
-    with Recorder([DatabaseSink("postgresql://fedsim:secret@127.0.0.1:1/none", spool)]) as recorder:
+    with Recorder([DatabaseSink(f"postgresql://fedsim:secret@{closed_address}/none", spool)]) as recorder:
         recorder.emit(started())
     assert spool.exists()
     assert "secret" not in caplog.text
@@ -413,7 +413,7 @@ os.kill(os.getpid(), 9)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("locked", [False, True])
-def test_what_was_flushed_before_a_kill_is_in_the_store_exactly_once_after_the_resume(
+def test_flushed_events_survive_a_kill_exactly_once(
     database: Callable[[], DatabaseSink],
     file: Path,
     spool: Path,
@@ -427,6 +427,6 @@ def test_what_was_flushed_before_a_kill_is_in_the_store_exactly_once_after_the_r
     with Recorder([database()]) as recorder:
         recorder.emit(started())
         recorder.discard_after("a", 8)
-        tell(recorder, 9, 12)
+        emit_rounds(recorder, 9, 12)
     assert table(file) == expected(12)
     assert not spool.exists()

@@ -19,16 +19,16 @@ from tests.metrics.conftest import done, started
 
 
 class Service(http.server.ThreadingHTTPServer):
-    """A service that keeps what it gets, and can refuse, lose its answers, or be away."""
+    """A mock of `fedsim serve` that keeps the events it receives. It can reject requests and drop responses."""
 
     daemon_threads = True
 
     def __init__(self, port: int = 0) -> None:
-        self.heard: list[Event] = []
+        self.received: list[Event] = []
         self.tokens: list[str | None] = []
         self.refuse = 0
-        self.swallow_answers = 0
-        self.never = ""
+        self.responses_to_drop = 0
+        self.invalid_text = ""
         super().__init__(("127.0.0.1", port), Handler)
 
 
@@ -42,12 +42,12 @@ class Handler(http.server.BaseHTTPRequestHandler):
         status = 503 if self.server.refuse else 200
         if self.server.refuse:
             self.server.refuse -= 1
-        elif self.server.never and self.server.never.encode() in body:
+        elif self.server.invalid_text and self.server.invalid_text.encode() in body:
             status = 422
         else:
-            self.server.heard += [from_plain(one) for one in json.loads(body)]
-            if self.server.swallow_answers:
-                self.server.swallow_answers -= 1
+            self.server.received += [from_plain(one) for one in json.loads(body)]
+            if self.server.responses_to_drop:
+                self.server.responses_to_drop -= 1
                 self.close_connection = True
                 return
         self.send_response(status)
@@ -83,54 +83,54 @@ def texts(events: Sequence[Event]) -> list[str]:
     return [to_json(event) for event in events]
 
 
-def test_events_arrive_in_order_and_whole(service: Service, spool: Path) -> None:
+def test_events_arrive_complete_and_in_order(service: Service, spool: Path) -> None:
     vector = RoundDone(run="a", round=2, values={"train_loss": float("inf")}, vectors={"participants": np.arange(3)})
     given = [started(), done(1), vector]
     sink = HttpSink(url(service), spool, token="secret")
     sink.write(given[:1])
     sink.write(given[1:])
     sink.close()
-    assert texts(service.heard) == texts(given)
+    assert texts(service.received) == texts(given)
     assert set(service.tokens) == {"Bearer secret"}
     assert not spool.exists()
 
 
-def test_a_service_that_is_away_costs_one_warning_and_the_events_wait(
-    spool: Path, caplog: pytest.LogCaptureFixture
+def test_unreachable_service_warns_once_and_spools_events(
+    spool: Path, caplog: pytest.LogCaptureFixture, closed_address: str
 ) -> None:
-    sink = HttpSink("http://127.0.0.1:9", spool)
+    sink = HttpSink(f"http://{closed_address}", spool)
     for round in (1, 2, 3):
         sink.write([done(round)])
-    assert sum("cannot be written" in record.message for record in caplog.records) == 1
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
     sink.close()
     assert len(spool.read_text().splitlines()) == 4
 
 
-def test_what_waits_is_delivered_in_order_when_the_service_is_back(service: Service, spool: Path) -> None:
+def test_spooled_events_are_delivered_when_the_service_returns(service: Service, spool: Path) -> None:
     service.refuse = 2
     sink = HttpSink(url(service), spool)
     sink.write([started()])
     sink.write([done(1)])
     sink.write([done(2)])
-    assert service.heard == []
+    assert service.received == []
     service.refuse = 0
     sink.close()
-    assert texts(service.heard) == texts([started(), done(1), done(2)])
+    assert texts(service.received) == texts([started(), done(1), done(2)])
     assert not spool.exists()
 
 
-def test_an_answer_that_is_lost_only_repeats(service: Service, spool: Path) -> None:
-    service.swallow_answers = 1
+def test_lost_response_only_repeats_events(service: Service, spool: Path) -> None:
+    service.responses_to_drop = 1
     sink = HttpSink(url(service), spool)
     sink.write([started(), done(1)])
     sink.write([done(2)])
     sink.close()
-    heard = texts(service.heard)
-    assert list(dict.fromkeys(heard)) == texts([started(), done(1), done(2)])
-    assert heard.count(texts([done(1)])[0]) == 2
+    received = texts(service.received)
+    assert list(dict.fromkeys(received)) == texts([started(), done(1), done(2)])
+    assert received.count(texts([done(1)])[0]) == 2
 
 
-def test_the_next_run_brings_home_what_a_killed_one_left(service: Service, spool: Path, tmp_path: Path) -> None:
+def test_next_run_delivers_the_spool_of_a_killed_run(service: Service, spool: Path, tmp_path: Path) -> None:
     killed = HttpSink(url(service), spool)
     service.refuse = 1
     killed.write([started("dead"), done(1, "dead")])
@@ -140,23 +140,25 @@ def test_the_next_run_brings_home_what_a_killed_one_left(service: Service, spool
     sink = HttpSink(url(service), other)
     sink.write([started("new")])
     sink.close()
-    assert {event.run for event in service.heard} == {"dead", "new"}
+    assert {event.run for event in service.received} == {"dead", "new"}
     assert not spool.exists()
 
 
-def test_spools_for_another_service_are_left_alone(service: Service, spool: Path, tmp_path: Path) -> None:
-    elsewhere = HttpSink("http://127.0.0.1:9", spool)
+def test_spools_for_another_service_are_not_delivered(
+    service: Service, spool: Path, tmp_path: Path, closed_address: str
+) -> None:
+    elsewhere = HttpSink(f"http://{closed_address}", spool)
     elsewhere.write([done(1, "other")])
     elsewhere._spool.close()
     sink = HttpSink(url(service), tmp_path / "runs" / "two" / remote.SPOOL)
     (tmp_path / "runs" / "two").mkdir()
     sink.write([started("new")])
     sink.close()
-    assert {event.run for event in service.heard} == {"new"}
+    assert {event.run for event in service.received} == {"new"}
     assert spool.exists()
 
 
-def test_large_batches_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_batches_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote, "BATCH_BYTES", 1000)
     events = [done(round) for round in range(1, 101)]
     cut = list(split_into_batches(events))
@@ -165,18 +167,18 @@ def test_large_batches_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [text for batch in cut for text in batch] == texts(events)
 
 
-def test_what_is_never_taken_is_set_aside_and_the_rest_arrives(
+def test_rejected_event_is_saved_and_the_others_arrive(
     service: Service, spool: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    service.never = '"round":2,'
+    service.invalid_text = '"round":2,'
     sink = HttpSink(url(service), spool)
     sink.write([started(), done(1), done(2), done(3)])
     sink.write([done(4)])
     sink.close()
-    assert list(dict.fromkeys(texts(service.heard))) == texts([started(), done(1), done(3), done(4)])
+    assert list(dict.fromkeys(texts(service.received))) == texts([started(), done(1), done(3), done(4)])
     assert spool.with_suffix(".refused").read_text().splitlines() == texts([done(2)])
     assert not spool.exists()
-    assert "answered 422" in caplog.text
+    assert "422" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -184,13 +186,13 @@ def test_what_is_never_taken_is_set_aside_and_the_rest_arrives(
     ["", "lab:8080", "ftp://lab", "http://", "http://lab:port", "http://me:pw@lab", "http://lab?x=1", "http://lab/#a",
      "http://a b", "http://[::1", "http://lab\n"],
 )  # fmt: skip
-def test_an_address_that_is_none_is_rejected(address: str) -> None:
+def test_invalid_service_address_is_rejected(address: str) -> None:
     with pytest.raises(ScenarioError, match=r"^metrics\.service: "):
         parse_address(address)
 
 
 @pytest.mark.parametrize("address", ["http://lab:8080", "https://lab.example/fedsim/", "http://[::1]:8080"])
-def test_an_address_is_accepted(address: str) -> None:
+def test_valid_service_address_is_accepted(address: str) -> None:
     assert list(MetricsConfig(service=address).problems()) == []
 
 

@@ -1,4 +1,4 @@
-"""rounds.csv: one row per round, in order, flushed each round, cut back on resume."""
+"""rounds.csv has one row per round in order, is flushed after each round, and is truncated on resume."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -29,7 +29,7 @@ class Opening(Protocol):
 
 @pytest.fixture
 def opened(path: Path) -> Iterator[Opening]:
-    """Open the file, tell it some rounds, and close it after the test."""
+    """A function that opens the file and adds some rounds. The file is closed after the test."""
     with ExitStack() as stack:
 
         def opening(rounds: int = 0, columns: tuple[str, ...] = COLUMNS) -> RoundsCsv:
@@ -44,7 +44,7 @@ def fill(file: RoundsCsv, rounds: int) -> RoundsCsv:
     return file
 
 
-def test_the_header_is_there_before_round_1(opened: Opening, path: Path) -> None:
+def test_header_is_written_before_round_1(opened: Opening, path: Path) -> None:
     opened()
     assert rows(path) == ["round,cohort_size,train_loss,test_loss"]
 
@@ -71,7 +71,7 @@ def test_the_evaluation_of_the_initial_model_has_no_row(opened: Opening, path: P
     assert len(rows(path)) == 2
 
 
-def test_closing_writes_what_still_waits(opened: Opening, path: Path) -> None:
+def test_close_writes_pending_rows(opened: Opening, path: Path) -> None:
     file = opened()
     file.add(1, {"train_loss": 1.0}, awaits_evaluation=True)
     file.close()
@@ -79,19 +79,19 @@ def test_closing_writes_what_still_waits(opened: Opening, path: Path) -> None:
     assert rows(path)[1:] == ["1,,1.0,"]
 
 
-def test_a_round_out_of_order_is_our_mistake(opened: Opening, path: Path) -> None:
+def test_round_out_of_order_is_rejected(opened: Opening, path: Path) -> None:
     file = opened(1)
-    with pytest.raises(AssertionError, match="out of order"):
+    with pytest.raises(AssertionError, match=r"round 3\b"):
         file.add(3, {})
 
 
-def test_an_evaluation_that_nobody_awaits_is_our_mistake(opened: Opening, path: Path) -> None:
+def test_unexpected_evaluation_is_rejected(opened: Opening, path: Path) -> None:
     file = opened(1)
-    with pytest.raises(AssertionError, match="not waiting for an evaluation"):
+    with pytest.raises(AssertionError, match=r"round 1\b"):
         file.add_evaluation(1, {"test_loss": 1.0})
 
 
-def test_cut_keeps_rounds_up_to_the_checkpoint_and_the_run_goes_on(opened: Opening, path: Path) -> None:
+def test_truncate_keeps_rounds_up_to_the_checkpoint(opened: Opening, path: Path) -> None:
     opened(4).close()
     file = opened()
     assert file.written == 4
@@ -101,7 +101,7 @@ def test_cut_keeps_rounds_up_to_the_checkpoint_and_the_run_goes_on(opened: Openi
     assert rows(path)[1:] == ["1,1,1.0,", "2,2,0.5,", "3,,0.5,"]
 
 
-def test_cut_forgets_what_waits(opened: Opening, path: Path) -> None:
+def test_truncate_drops_pending_rows(opened: Opening, path: Path) -> None:
     file = opened(2)
     file.add(3, {"train_loss": 1.0}, awaits_evaluation=True)
     file.truncate(2)
@@ -121,7 +121,7 @@ def test_a_resumed_run_has_the_same_bytes_as_an_undisturbed_one(opened: Opening,
 
 
 @pytest.mark.parametrize("tail", ["3,3", "3,3,0.3", "3,3,0.3,\x00", "9,3,0.3,\n", "3,3,0.3\n", "garbage\n"])
-def test_a_torn_or_strange_last_row_is_dropped(opened: Opening, path: Path, tail: str) -> None:
+def test_incomplete_or_invalid_last_row_is_dropped(opened: Opening, path: Path, tail: str) -> None:
     opened(2).close()
     with path.open("a") as file:
         file.write(tail)
@@ -129,13 +129,13 @@ def test_a_torn_or_strange_last_row_is_dropped(opened: Opening, path: Path, tail
     assert rows(path)[1:] == ["1,1,1.0,", "2,2,0.5,"]
 
 
-def test_more_columns_after_a_resume_leave_the_old_rows_empty_there(opened: Opening, path: Path) -> None:
+def test_new_columns_after_resume_are_empty_in_old_rows(opened: Opening, path: Path) -> None:
     opened(1).close()
     opened(columns=(*COLUMNS, "distance"))
     assert rows(path) == ["round,cohort_size,train_loss,test_loss,distance", "1,1,1.0,,"]
 
 
-def test_a_full_disk_is_said_plainly() -> None:
+def test_full_disk_raises_disk_error() -> None:
     file = RoundsCsv.__new__(RoundsCsv)
     file._path, file._columns, file._waiting, file.written = Path("/dev/full"), COLUMNS, {}, 0
     file._size = 0
@@ -145,7 +145,7 @@ def test_a_full_disk_is_said_plainly() -> None:
     file._file.close()
 
 
-def test_a_folder_in_place_of_the_file_is_said_plainly(opened: Opening, path: Path) -> None:
+def test_folder_at_the_file_path_raises_disk_error(opened: Opening, path: Path) -> None:
     path.mkdir()
     with pytest.raises(DiskError, match="Is a directory"):
         opened()

@@ -19,12 +19,12 @@ def owners(store: Store) -> dict[str, str]:
 
 
 def without_senders(address: str) -> None:
-    """Leave a store as it was made before senders were noted."""
+    """Remove the table of owners, which stores from older releases do not have."""
     with Store(address) as store, store._engine.begin() as connection:
         schema.senders.drop(connection)
 
 
-def test_the_first_sender_of_a_run_is_noted_and_stays(address: str) -> None:
+def test_first_sender_owns_the_run(address: str) -> None:
     with Store(address) as store:
         store.write([started("a")], ALICE)
         store.write([done(1, "a")], ALICE)
@@ -34,7 +34,7 @@ def test_the_first_sender_of_a_run_is_noted_and_stays(address: str) -> None:
         assert [(row.run, row.round) for row in store.runs()] == [("a", 1)]
 
 
-def test_a_process_of_this_machine_writes_any_run_and_owns_none(address: str) -> None:
+def test_local_process_may_write_any_run_and_owns_none(address: str) -> None:
     with Store(address) as store:
         store.write([started("a")], ALICE)
         store.write([done(1, "a"), started("b")])
@@ -56,7 +56,7 @@ def test_an_old_store_gains_the_table_when_it_is_opened(address: str) -> None:
         assert len(store.values()) == 1
 
 
-def test_an_old_store_is_read_as_it_is(address: str) -> None:
+def test_old_store_is_readable_without_the_table(address: str) -> None:
     with Store(address) as store:
         store.write([started("a"), done(1, "a")])
     without_senders(address)
@@ -64,7 +64,7 @@ def test_an_old_store_is_read_as_it_is(address: str) -> None:
         assert [row.run for row in store.runs()] == ["a"]
 
 
-def test_of_two_who_begin_a_run_at_once_one_is_rejected(address: str) -> None:
+def test_only_one_of_two_concurrent_senders_owns_the_run(address: str) -> None:
     with Store(address, busy_s=10.0) as one, Store(address, busy_s=10.0) as other, ThreadPoolExecutor(2) as pool:
         both = [pool.submit(store.write, [started("a")], sender) for store, sender in ((one, ALICE), (other, BOB))]
         refused = [begun.exception(60) for begun in both]

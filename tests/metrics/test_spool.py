@@ -26,7 +26,7 @@ def spool(tmp_path: Path) -> Iterator[Spool]:
     opened.close()
 
 
-def test_what_was_appended_is_delivered_in_order_and_the_file_is_gone(spool: Spool) -> None:
+def test_events_are_delivered_in_order_and_the_file_is_removed(spool: Spool) -> None:
     events = [started(), *(done(r) for r in range(1, 2 * CHUNK + 10))]
     spool.append(events[:3])
     spool.append(events[3:])
@@ -37,13 +37,13 @@ def test_what_was_appended_is_delivered_in_order_and_the_file_is_gone(spool: Spo
     assert not spool.path.exists()
 
 
-def test_nothing_waits_without_a_file(spool: Spool) -> None:
+def test_spool_without_a_file_is_empty(spool: Spool) -> None:
     assert not spool.has_undelivered_events
     assert spool.deliver(lambda events: None) == 0
     assert not spool.path.exists()
 
 
-def test_a_delivery_that_fails_halfway_goes_on_where_it_stopped(spool: Spool) -> None:
+def test_failed_delivery_continues_where_it_stopped(spool: Spool) -> None:
     spool.append([done(r) for r in range(1, CHUNK + 3)])
     found: list[Event] = []
 
@@ -58,14 +58,14 @@ def test_a_delivery_that_fails_halfway_goes_on_where_it_stopped(spool: Spool) ->
     assert [event.round for event in found if isinstance(event, RoundDone)] == list(range(1, CHUNK + 3))
 
 
-def test_another_process_starts_from_what_a_killed_one_left(spool: Spool) -> None:
+def test_another_process_delivers_an_abandoned_spool(spool: Spool) -> None:
     spool.append([started(), done(1)])
     spool.close()
     found: list[Event] = []
     assert Spool(spool.path).deliver(found.extend) == 2
 
 
-def test_the_spool_of_a_living_run_is_left_alone(spool: Spool, tmp_path: Path) -> None:
+def test_spool_of_a_running_run_is_not_delivered(spool: Spool, tmp_path: Path) -> None:
     spool.append([done(1)])
     with pytest.raises(BlockingIOError):
         deliver_spool(spool.path, tmp_path / "fedsim.db")
@@ -73,7 +73,7 @@ def test_the_spool_of_a_living_run_is_left_alone(spool: Spool, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("tail", [b'{"event":"RoundDone","run":"a"', b"x" * 200_000])
-def test_a_line_that_a_killed_process_did_not_finish_is_cut_off(spool: Spool, tail: bytes) -> None:
+def test_unfinished_last_line_is_removed(spool: Spool, tail: bytes) -> None:
     spool.append([done(1)])
     spool.close()
     with spool.path.open("ab") as file:
@@ -84,9 +84,7 @@ def test_a_line_that_a_killed_process_did_not_finish_is_cut_off(spool: Spool, ta
     assert again.deliver(found.extend) == 2
 
 
-def test_a_line_that_is_no_event_is_set_aside_and_the_rest_delivered(
-    spool: Spool, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_invalid_line_is_saved_and_the_rest_is_delivered(spool: Spool, caplog: pytest.LogCaptureFixture) -> None:
     spool.append([done(1)])
     spool.close()
     with spool.path.open("ab") as file:
@@ -97,12 +95,12 @@ def test_a_line_that_is_no_event_is_set_aside_and_the_rest_delivered(
     assert ".unreadable" in caplog.text
 
 
-def test_the_spool_says_which_store_it_waits_for(spool: Spool) -> None:
+def test_spool_records_its_target_address(spool: Spool) -> None:
     spool.append([done(1)])
     assert spool.read_target_address() == "here.db"
 
 
-def test_deliver_brings_a_spool_into_a_store_and_a_second_time_does_nothing(store: Store, spool: Spool) -> None:
+def test_delivering_a_spool_is_idempotent(store: Store, spool: Spool) -> None:
     spool.append([started(), done(1), done(2), RolledBack(run="a", round=1), done(2, train_loss=7.0)])
     content = spool.path.read_bytes()
     spool.close()
@@ -114,7 +112,7 @@ def test_deliver_brings_a_spool_into_a_store_and_a_second_time_does_nothing(stor
     assert store.values() == before == [("a", 1, "train_loss", 1.0), ("a", 2, "train_loss", 7.0)]
 
 
-def test_a_killed_process_lets_go_of_its_lock(spool: Spool) -> None:
+def test_killed_process_releases_its_lock(spool: Spool) -> None:
     program = (
         "import os, sys\n"
         "from fedsim.metrics import RolledBack\n"
@@ -175,6 +173,6 @@ def test_vectors_survive_json() -> None:
         '{"event":"RoundDone","run":"a","round":1,"values":{},"vectors":{"v":{"dtype":"<f8","shape":[0],"data":"%"}}}',
     ],
 )
-def test_what_is_no_event_is_rejected(line: str) -> None:
+def test_from_json_rejects_invalid_events(line: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         from_json(line)

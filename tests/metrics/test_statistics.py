@@ -1,4 +1,4 @@
-"""Statistics are a commutative monoid, and the variance made of them is the variance."""
+"""Adding statistics is associative and commutative, and the update variance computed from them is correct."""
 
 import numpy as np
 from hypothesis import given
@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from fedsim.core.sums import NOTHING, add, add_exactly
 from fedsim.engine.round.measure import update_variance
 
-# whole numbers of this size add without rounding, so that the laws hold to the bit
+# Integers of this size add without rounding, so the properties hold exactly.
 exact = st.dictionaries(st.sampled_from("abc"), st.integers(-(2**40), 2**40).map(float))
 any_floats = st.dictionaries(st.sampled_from("abc"), st.floats(allow_nan=False, allow_infinity=False, width=32))
 
@@ -23,7 +23,7 @@ def test_addition_is_commutative(a: dict[str, float], b: dict[str, float]) -> No
 
 
 @given(any_floats)
-def test_nothing_is_the_identity(a: dict[str, float]) -> None:
+def test_empty_statistics_are_the_identity(a: dict[str, float]) -> None:
     assert add(a, NOTHING) == a == add(NOTHING, a)
 
 
@@ -35,7 +35,7 @@ def test_addition_changes_no_operand(a: dict[str, float], b: dict[str, float]) -
 
 
 @given(st.lists(any_floats), st.randoms(use_true_random=False))
-def test_the_results_of_a_total_do_not_depend_on_the_order(parts: list[dict[str, float]], random: object) -> None:
+def test_exact_sum_does_not_depend_on_the_order(parts: list[dict[str, float]], random: object) -> None:
     shuffled = list(parts)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     assert add_exactly(shuffled) == add_exactly(parts)
@@ -59,5 +59,5 @@ def test_an_empty_cohort_has_no_variance() -> None:
     assert update_variance(0, 0.0, np.zeros(3)) == 0.0
 
 
-def test_a_diverged_cohort_is_not_called_calm() -> None:
+def test_diverged_cohort_has_nan_variance() -> None:
     assert np.isnan(update_variance(2, np.inf, np.array([np.inf])))

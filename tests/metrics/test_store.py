@@ -1,4 +1,4 @@
-"""The store on both databases: idempotent, whole batches only, and strict about what it opens."""
+"""The store on SQLite and PostgreSQL: writes are idempotent and atomic, and unsuitable databases are rejected."""
 
 import math
 import os
@@ -17,7 +17,7 @@ from fedsim.store.schema import StoreError
 from tests.metrics.conftest import done, started
 
 
-def test_values_come_back_exactly(store: Store) -> None:
+def test_values_are_stored_exactly(store: Store) -> None:
     given = {"train_loss": 0.1 + 0.2, "update_norm": math.inf, "update_variance": 5e-324, "cohort_size": 3.0}
     store.write([started(), RoundDone(run="a", round=1, values=given)])
     assert {metric: value for _, _, metric, value in store.values()} == given
@@ -29,22 +29,22 @@ def test_nan_stays_nan(store: Store) -> None:
     assert math.isnan(value)
 
 
-def test_an_event_told_twice_changes_nothing(store: Store) -> None:
-    told = [
+def test_writing_an_event_twice_changes_nothing(store: Store) -> None:
+    events = [
         started(),
         RoundDone(run="a", round=1, values={"train_loss": 1.0}, vectors={"participants": np.arange(3)}),
         Notice(run="a", round=1, kind="crash", text="boom", client=2),
         Evaluated(run="a", round=1, values={"test_loss": 2.0}),
         RunEnded(run="a", status="completed", summary={"rounds": 1}),
     ]
-    store.write(told)
+    store.write(events)
     before = store.runs(), store.values(), store.notices("a"), len(store.vectors("a", "participants"))
-    store.write(told)
-    store.write(told + told)
+    store.write(events)
+    store.write(events + events)
     assert (store.runs(), store.values(), store.notices("a"), len(store.vectors("a", "participants"))) == before
 
 
-def test_a_batch_is_written_whole_or_not_at_all(store: Store) -> None:
+def test_batch_is_written_atomically(store: Store) -> None:
     store.write([started()])
     with pytest.raises(TypeError):
         store.write([done(1), RoundDone(run="a", round=2, values={"train_loss": None})])  # type: ignore[dict-item]
@@ -72,7 +72,7 @@ def test_a_rollback_inside_a_batch_keeps_the_order_of_events(store: Store) -> No
     assert [(round, value) for _, round, _, value in store.values()] == [(1, 1.0), (2, 4.0)]
 
 
-def test_a_rollback_voids_notices_about_clients_and_keeps_the_history_of_hosts(store: Store) -> None:
+def test_rollback_removes_client_notices_and_keeps_host_notices(store: Store) -> None:
     crash = Notice(run="a", round=3, kind="crash", text="c", client=1)
     store.write([started(), crash, Notice(run="a", round=3, kind="host-lost", text="h", host="host-0")])
     store.write([RolledBack(run="a", round=2)])
@@ -96,14 +96,14 @@ def test_vectors_keep_dtype_shape_and_bits(store: Store) -> None:
     assert list(store.vectors("a", "v", first=2, last=3)) == [2, 3]
 
 
-def test_a_run_that_starts_again_keeps_its_beginning_and_its_progress(store: Store) -> None:
+def test_resumed_run_keeps_its_start_time_and_progress(store: Store) -> None:
     store.write([started(wall_time=10.0), done(3), RunEnded(run="a", status="interrupted")])
     store.write([started(wall_time=99.0)])
     (row,) = store.runs()
     assert (row.started, row.updated, row.round, row.status, row.ended) == (10.0, 99.0, 3, "running", None)
 
 
-def test_the_end_of_a_run_is_in_its_row(store: Store) -> None:
+def test_final_status_and_summary_are_stored(store: Store) -> None:
     store.write([started(), RunEnded(run="a", status="completed", summary={"final": {"test_loss": math.inf}})])
     (row,) = store.runs()
     assert (row.status, row.summary) == ("completed", {"final": {"test_loss": "inf"}})
@@ -123,7 +123,7 @@ def test_values_can_be_chosen_by_run_metric_and_round(store: Store) -> None:
     assert found == [("b", 2, "update_norm", 1.0), ("b", 3, "update_norm", 1.0)]
 
 
-def test_opening_again_finds_the_rows(address: str) -> None:
+def test_reopened_store_has_its_rows(address: str) -> None:
     with Store(address) as store:
         store.write([started(), done(1)])
     with Store(address, create=False) as store:
@@ -138,7 +138,7 @@ def test_a_newer_store_is_rejected(store: Store, address: str) -> None:
             Store(address, create=create)
 
 
-def test_somebody_elses_table_is_not_touched(tmp_path: Path) -> None:
+def test_database_of_another_program_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "theirs.db"
     with sqlite3.connect(file) as theirs:
         theirs.execute("CREATE TABLE runs (x)")
@@ -153,7 +153,7 @@ def test_a_database_without_runs_is_rejected_for_reading(tmp_path: Path) -> None
         Store(tmp_path / "empty.db", create=False)
 
 
-def test_a_file_that_is_no_database_is_rejected(tmp_path: Path) -> None:
+def test_file_that_is_not_a_database_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "garbage.db"
     file.write_bytes(b"this is not a database, and it is long enough to have a header" * 20)
     with pytest.raises(DatabaseError, match="not a database"):
@@ -161,13 +161,13 @@ def test_a_file_that_is_no_database_is_rejected(tmp_path: Path) -> None:
     assert file.read_bytes().startswith(b"this is not")
 
 
-def test_a_missing_file_is_not_made_by_reading(tmp_path: Path) -> None:
+def test_reading_does_not_create_a_missing_store(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"\.db: "):
         Store(tmp_path / "none.db", create=False)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_full_database_keeps_what_it_had(tmp_path: Path) -> None:
+def test_full_database_keeps_its_rows(tmp_path: Path) -> None:
     with Store(tmp_path / "small.db") as store:
         store.write([started(), done(1)])
         with store.writing() as connection:
@@ -187,7 +187,7 @@ def test_a_full_database_keeps_what_it_had(tmp_path: Path) -> None:
         ("://", "not a URL"),
     ],
 )
-def test_an_address_that_is_none_is_rejected_in_words(given: str, words: str) -> None:
+def test_invalid_store_address_is_rejected(given: str, words: str) -> None:
     with pytest.raises(ScenarioError, match=words):
         parse(given)
 
@@ -203,7 +203,7 @@ def test_a_password_is_never_shown() -> None:
     assert hide_password(parse("postgresql://me:secret@db:5432/fedsim")) == "postgresql://me:***@db:5432/fedsim"
 
 
-def test_readers_go_on_while_a_run_writes(tmp_path: Path) -> None:
+def test_readers_work_while_a_run_writes(tmp_path: Path) -> None:
     with Store(tmp_path / "x.db") as store:
         store.write([started(), done(1)])
         with store.writing() as connection, Store(tmp_path / "x.db", create=False) as reader:
@@ -222,7 +222,7 @@ def test_a_store_in_a_folder_that_cannot_be_written_is_read(tmp_path: Path, monk
     file = tmp_path / "with space?#%.db"
     with Store(file) as store:
         store.write([started(), done(1)])
-    # root may write everywhere: say it may not, and see that nothing appears beside the file
+    # Root may write everywhere, so mock the permission check and verify that no other file is created.
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     with Store(file, create=False) as reader:
         assert len(reader.values()) == 1

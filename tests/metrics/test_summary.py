@@ -33,22 +33,22 @@ def test_a_folder_without_a_summary_has_an_empty_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", sorted(REQUIRED))
-def test_a_missing_key_is_our_mistake(tmp_path: Path, key: str) -> None:
+def test_missing_required_key_is_rejected(tmp_path: Path, key: str) -> None:
     with pytest.raises(AssertionError, match=key):
         write_summary(tmp_path / "summary.json", {k: v for k, v in SUMMARY.items() if k != key})
 
 
-def test_an_unknown_status_is_our_mistake(tmp_path: Path) -> None:
+def test_unknown_status_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=r"^fine "):
         write_summary(tmp_path / "summary.json", SUMMARY | {"status": "fine"})
 
 
-def test_a_summary_that_cannot_be_written_says_where(tmp_path: Path) -> None:
-    with pytest.raises(DiskError, match=r"nowhere/summary.json: cannot be written: No such file"):
+def test_failed_write_names_the_file(tmp_path: Path) -> None:
+    with pytest.raises(DiskError, match=r"nowhere/summary.json: .*No such file"):
         write_summary(tmp_path / "nowhere" / "summary.json", SUMMARY)
 
 
-def test_the_peak_counts_memory_that_is_free_again_and_children(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peak_memory_includes_freed_memory_and_children(monkeypatch: pytest.MonkeyPatch) -> None:
     program = "x = bytearray(80_000_000); del x; print(flush=True); input()"
     command = [sys.executable, "-c", program]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:

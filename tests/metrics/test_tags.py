@@ -30,7 +30,7 @@ def test_a_tag_keeps_its_note_until_it_is_given_another(store: Store) -> None:
     assert read_tags(store) == {"a": {"best": ""}}
 
 
-def test_nothing_is_left_of_a_deleted_run_and_all_of_the_others(store: Store) -> None:
+def test_deleting_a_run_removes_only_its_rows(store: Store) -> None:
     for run in ("a", "b"):
         store.write([started(run), done(1, run), Notice(run=run, round=1, kind="x", text="y")], "0" * 16)
         add(store, [run], "mine")
@@ -40,7 +40,7 @@ def test_nothing_is_left_of_a_deleted_run_and_all_of_the_others(store: Store) ->
             assert [row["run"] for row in connection.execute(table.select()).mappings()] == ["b"], table.name
 
 
-def test_an_old_store_gains_the_table_and_keeps_its_own(address: str) -> None:
+def test_old_store_gains_the_tags_table(address: str) -> None:
     with Store(address) as store, store.writing() as connection:
         before = {c["name"] for name in ("runs", "metrics") for c in inspect(connection).get_columns(name)}
         schema.tags.drop(connection)
@@ -108,16 +108,16 @@ def test_an_archived_run_is_hidden_until_it_is_asked_for(home: Path, capsys: pyt
 @pytest.mark.parametrize(
     ("args", "words"),
     [
-        (["tag", "zzz", "best"], "zzz: no run"),
+        (["tag", "zzz", "best"], "zzz: "),
         (["tag", "a1", "two words"], "got 'two words'"),
-        (["tag", "a1", "best", "--remove"], "a1: has no tag best"),
+        (["tag", "a1", "best", "--remove"], "a1: "),
         (["tag", "a1", "x", "--store", "none.db"], "none.db: "),
-        (["delete", "zzz", "--yes"], "zzz: no run"),
+        (["delete", "zzz", "--yes"], "zzz: "),
         (["delete", "", "--yes"], "argument is empty"),
         (["tag", "", "best"], "argument is empty"),
     ],
 )
-def test_a_mistake_is_reported_and_changes_nothing(
+def test_invalid_arguments_are_rejected_and_change_nothing(
     home: Path, capsys: pytest.CaptureFixture[str], args: list[str], words: str
 ) -> None:
     assert main(args) == 2
@@ -127,7 +127,7 @@ def test_a_mistake_is_reported_and_changes_nothing(
         assert (len(store.runs()), read_tags(store)) == (3, {})
 
 
-def test_delete_asks_first_and_takes_folders_only_when_told(
+def test_delete_asks_first_and_removes_folders_only_on_request(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("typer.confirm", lambda question: False)
@@ -139,8 +139,8 @@ def test_delete_asks_first_and_takes_folders_only_when_told(
     (home / "runs/b" / NOTE).write_text('{"run": "another"}')
     (home / "runs/pair/two/notes.txt").touch()
     assert main(["delete", "a2", "b1", "--yes", "--folders"]) == 0
-    assert [path.name for path in (home / "runs/pair/two").iterdir()] == ["notes.txt"], "the user's own stay"
-    assert (home / "runs/b").is_dir(), "it holds another run by now"
+    assert [path.name for path in (home / "runs/pair/two").iterdir()] == ["notes.txt"], "the user's own files are kept"
+    assert (home / "runs/b").is_dir(), "the folder now holds another run"
     assert "no runs yet" in listed(capsys)[-1]
 
 

@@ -40,7 +40,7 @@ def test_each_metric_is_a_scalar_of_its_name(tmp_path: Path) -> None:
     assert scalars(tmp_path / "tensorboard") == [("train_loss", 1, 0.5), ("probe_variance/fedvarp", 1, 0.25)]
 
 
-def test_runs_that_share_a_folder_have_their_own_in_it(tmp_path: Path) -> None:
+def test_runs_in_a_shared_folder_get_subfolders(tmp_path: Path) -> None:
     for run in ("a", "b"):
         sink = TensorBoard(folder=str(tmp_path / "shared")).open(tmp_path / "mifa")
         sink.write([done(1, run, train_loss=0.5)])
@@ -49,7 +49,7 @@ def test_runs_that_share_a_folder_have_their_own_in_it(tmp_path: Path) -> None:
     assert scalars(tmp_path / "shared" / "mifa-a") == [("train_loss", 1, 0.5)]
 
 
-def test_a_rollback_purges_what_comes_after(tmp_path: Path) -> None:
+def test_rollback_purges_later_rounds(tmp_path: Path) -> None:
     sink = TensorBoard().open(tmp_path)
     sink.write([done(1), done(2), RolledBack(run="a", round=1), done(2)])
     sink.close()
@@ -57,7 +57,7 @@ def test_a_rollback_purges_what_comes_after(tmp_path: Path) -> None:
     assert starts == [2]
 
 
-def test_rounds_of_an_earlier_end_are_purged_when_they_come_again(tmp_path: Path) -> None:
+def test_repeated_rounds_purge_their_old_values(tmp_path: Path) -> None:
     sink = TensorBoard().open(tmp_path)
     sink.write([RolledBack(run="a", round=6), done(3), done(4), done(7)])
     sink.close()
@@ -70,7 +70,7 @@ def test_without_the_package_the_scenario_is_rejected(tmp_path: Path, monkeypatc
         TensorBoard().open(tmp_path)
 
 
-def test_the_reader_of_tensorboard_itself_reads_the_scalars_back(tmp_path: Path) -> None:
+def test_tensorboard_reads_the_scalars(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 
     sink = TensorBoard().open(tmp_path)
@@ -87,7 +87,7 @@ def test_the_reader_of_tensorboard_itself_reads_the_scalars_back(tmp_path: Path)
 
 
 @pytest.mark.parametrize("tag", ['a"b', "a\nb", "\x1b[2J", "../../up", "/etc", "<b>x</b>", "\u202eab", "a.b"])
-def test_any_name_of_a_metric_is_one_plain_tag(tmp_path: Path, tag: str) -> None:
+def test_any_metric_name_becomes_one_safe_tag(tmp_path: Path, tag: str) -> None:
     sink = TensorBoard().open(tmp_path)
     sink.write(
         [started(name=tag), Evaluated(run="a", round=1, values={f"probe_variance.{tag}": 0.25, "test_loss": 1.0})]
@@ -101,7 +101,7 @@ def test_any_name_of_a_metric_is_one_plain_tag(tmp_path: Path, tag: str) -> None
 
 
 @pytest.mark.filterwarnings("ignore:html5lib's sanitizer is deprecated:DeprecationWarning")
-def test_a_scenario_stays_a_text_whatever_it_holds(tmp_path: Path) -> None:
+def test_scenario_text_is_not_rendered_as_markup(tmp_path: Path) -> None:
     from tensorboard.plugin_util import markdown_to_safe_html
 
     sink = TensorBoard().open(tmp_path)

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import socket
 import struct
 import time
 from pathlib import Path
@@ -54,37 +53,35 @@ def empty_mlflow_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def place(empty_mlflow_database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+def tracking_uri(empty_mlflow_database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """The tracking URI of an MLflow database without runs."""
     monkeypatch.chdir(tmp_path)
     return f"sqlite:///{shutil.copy(empty_mlflow_database, tmp_path)}"
 
 
 @pytest.fixture
-def closed_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"http://127.0.0.1:{probe.getsockname()[1]}"
+def closed_port(closed_address: str) -> str:
+    return f"http://{closed_address}"
 
 
-def mlflow_runs(place: str) -> list[Any]:
+def mlflow_runs(tracking_uri: str) -> list[Any]:
     from mlflow import MlflowClient
 
-    client = MlflowClient(place)
+    client = MlflowClient(tracking_uri)
     return list(client.search_runs([client.get_experiment_by_name("fedsim").experiment_id]))
 
 
-def test_mlflow_has_name_parameters_and_steps(place: str, tmp_path: Path) -> None:
+def test_mlflow_has_name_parameters_and_steps(tracking_uri: str, tmp_path: Path) -> None:
     from mlflow import MlflowClient
 
     for events in (
         EVENTS[:3],
         [started("abc123", rounds=9), *EVENTS[3:]],
     ):  # resumed with more rounds
-        sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+        sink = mlflow.Mlflow(tracking=tracking_uri).open(tmp_path)
         sink.write(events)
         sink.close()
-    client = MlflowClient(place)
+    client = MlflowClient(tracking_uri)
     (run,) = client.search_runs([client.get_experiment_by_name("fedsim").experiment_id])
     assert (run.info.run_name, run.info.status, run.data.params["seed"]) == ("toy", "FINISHED", "3")
     steps = [(one.step, one.value) for one in client.get_metric_history(run.info.run_id, "train_loss")]
@@ -96,14 +93,14 @@ def records(path: Path) -> list[Any]:
     """Read wandb's file: 7 bytes, then blocks of 32 KiB with parts of records (checksum 4, size 2, kind 1, content)."""
     from wandb.proto.wandb_internal_pb2 import Record
 
-    content, place, whole, found = path.read_bytes(), 7, b"", []
-    while place + 7 <= len(content):
-        if 32768 - place % 32768 < 7:  # too little for a part: filled up
-            place += 32768 - place % 32768
+    content, position, whole, found = path.read_bytes(), 7, b"", []
+    while position + 7 <= len(content):
+        if 32768 - position % 32768 < 7:  # too little for a part: filled up
+            position += 32768 - position % 32768
             continue
-        size, kind = struct.unpack_from("<HB", content, place + 4)
-        whole += content[place + 7 : place + 7 + size]
-        place += 7 + size
+        size, kind = struct.unpack_from("<HB", content, position + 4)
+        whole += content[position + 7 : position + 7 + size]
+        position += 7 + size
         if kind in (1, 4):  # whole, or its last part
             found.append(Record.FromString(whole))
             whole = b""
@@ -147,13 +144,13 @@ def test_without_its_package_a_sink_is_rejected(
         config.open(tmp_path)
 
 
-def test_a_diverged_run_is_failed_in_both_trackers_and_has_its_settings(place: str, tmp_path: Path) -> None:
-    sinks = [{"kind": "wandb", "mode": "offline"}, {"kind": "mlflow", "tracking": place}]
+def test_a_diverged_run_is_failed_in_both_trackers_and_has_its_settings(tracking_uri: str, tmp_path: Path) -> None:
+    sinks = [{"kind": "wandb", "mode": "offline"}, {"kind": "mlflow", "tracking": tracking_uri}]
     with pytest.raises(FedsimError):
         run_scenario(SCENARIO | {"client": {"lr": 1e6, "local_steps": 5}, "metrics": {"sinks": sinks}}, out="run")
     status = json.loads((tmp_path / "run" / "summary.json").read_text())["status"]
 
-    (run,) = mlflow_runs(place)
+    (run,) = mlflow_runs(tracking_uri)
     assert (run.info.status, run.data.tags["fedsim.status"]) == ("FAILED", status)
     assert {"client.lr": "1000000.0", "model.init": "[5.0]", "strategy": "fedavg"}.items() <= run.data.params.items()
 
@@ -168,44 +165,44 @@ def test_a_diverged_run_is_failed_in_both_trackers_and_has_its_settings(place: s
     ("status", "expected"),
     [("stopped", "FINISHED"), ("diverged", "FAILED"), ("failed", "FAILED"), ("interrupted", "KILLED")],
 )
-def test_mlflow_shows_how_a_run_ended(status: str, expected: str, place: str, tmp_path: Path) -> None:
-    sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+def test_mlflow_shows_how_a_run_ended(status: str, expected: str, tracking_uri: str, tmp_path: Path) -> None:
+    sink = mlflow.Mlflow(tracking=tracking_uri).open(tmp_path)
     sink.write([started(), RunEnded(run="a", status=status)])
     sink.close()
-    assert [run.info.status for run in mlflow_runs(place)] == [expected]
+    assert [run.info.status for run in mlflow_runs(tracking_uri)] == [expected]
 
 
-def test_passwords_do_not_reach_the_trackers(place: str, tmp_path: Path) -> None:
-    for config in (mlflow.Mlflow(tracking=place), wandb.Wandb(mode="offline")):
+def test_passwords_do_not_reach_the_trackers(tracking_uri: str, tmp_path: Path) -> None:
+    for config in (mlflow.Mlflow(tracking=tracking_uri), wandb.Wandb(mode="offline")):
         sink = config.open(tmp_path)
         sink.write([started(scenario="metrics: {store: 'postgresql://me:hunter2@db/lab'}")])
         sink.close()
-    assert mlflow_runs(place)[0].data.params["metrics.store"] == "postgresql://me:***@db/lab"
+    assert mlflow_runs(tracking_uri)[0].data.params["metrics.store"] == "postgresql://me:***@db/lab"
     sent = str(finished_wandb_run(tmp_path))
     assert "@db/lab" in sent
     assert "hunter2" not in sent
 
 
-def test_a_name_that_mlflow_rejects_costs_at_most_that_metric(
-    place: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_name_rejected_by_mlflow_skips_only_that_metric(
+    tracking_uri: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     values = {"train_loss": 1.0, "client.acc@1": 0.5, "client.acc#1": 0.25, "client./absolute": 2.0}
-    sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+    sink = mlflow.Mlflow(tracking=tracking_uri).open(tmp_path)
     sink.write([started(), done(1, **values)])
     sink.write([done(2, **values | {"train_loss": 0.75}), RunEnded(run="a", status="completed")])
     sink.close()
-    (run,) = mlflow_runs(place)
+    (run,) = mlflow_runs(tracking_uri)
     assert run.info.status == "FINISHED"
     assert run.data.metrics == {"train_loss": 0.75, "client/acc_1": 0.5, "client/acc_1_": 0.25}
     assert sum("client//absolute" in message for message in caplog.messages) == 1
 
 
-def test_values_wait_while_mlflow_is_unavailable(place: str, tmp_path: Path) -> None:
+def test_values_wait_while_mlflow_is_unavailable(tracking_uri: str, tmp_path: Path) -> None:
     from mlflow import MlflowClient
 
-    sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+    sink = mlflow.Mlflow(tracking=tracking_uri).open(tmp_path)
     sink.write([started(), done(1)])
-    client, run_id = MlflowClient(place), mlflow_runs(place)[0].info.run_id
+    client, run_id = MlflowClient(tracking_uri), mlflow_runs(tracking_uri)[0].info.run_id
     client.delete_run(run_id)  # MLflow now rejects every value
     sink.write([done(2)])
     client.restore_run(run_id)
@@ -215,7 +212,7 @@ def test_values_wait_while_mlflow_is_unavailable(place: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("repeat", [0, *(pytest.param(number, marks=pytest.mark.full) for number in (1, 2))])
-def test_a_parallel_study_leaves_all_its_runs_in_a_new_mlflow_database(repeat: int, tmp_path: Path) -> None:
+def test_parallel_study_logs_all_runs_to_a_new_mlflow_database(repeat: int, tmp_path: Path) -> None:
     metrics = {"sinks": [{"kind": "mlflow", "tracking": "sqlite:///mlflow.db"}]}
     (tmp_path / "s.yaml").write_text(json.dumps(SCENARIO | {"rounds": 3, "metrics": metrics}))
     options = ["--strategies", "fedavg,fedstale:beta=0.5", "--seeds", "2", "--parallel", "2"]
@@ -228,15 +225,17 @@ def test_a_parallel_study_leaves_all_its_runs_in_a_new_mlflow_database(repeat: i
 
 @pytest.mark.parametrize("problem", ["unreachable", "damaged", "deleted"])
 def test_an_unusable_mlflow_stops_a_new_run_before_training(
-    problem: str, place: str, closed_port: str, tmp_path: Path
+    problem: str, tracking_uri: str, closed_port: str, tmp_path: Path
 ) -> None:
     from mlflow import MlflowClient
 
     if problem == "damaged":
         (tmp_path / "mlflow.db").write_text("not a database, " * 100)
     elif problem == "deleted":
-        MlflowClient(place).delete_experiment(MlflowClient(place).get_experiment_by_name("fedsim").experiment_id)
-    sink = {"kind": "mlflow", "tracking": closed_port if problem == "unreachable" else place}
+        MlflowClient(tracking_uri).delete_experiment(
+            MlflowClient(tracking_uri).get_experiment_by_name("fedsim").experiment_id
+        )
+    sink = {"kind": "mlflow", "tracking": closed_port if problem == "unreachable" else tracking_uri}
     with pytest.raises(ScenarioError, match=r"^metrics\.sinks: [^\n]*$"):
         run_scenario(SCENARIO | {"metrics": {"sinks": [sink]}}, out="run")
     assert not (tmp_path / "run" / "rounds.csv").exists()

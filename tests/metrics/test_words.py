@@ -22,12 +22,12 @@ PANELS = ROOT / "fedsim" / "service" / "static" / "panels.js"
 FINAL = {"test_accuracy": 0.875, "test_loss": 0.5, "distance": 2.0}
 
 
-def test_no_two_metrics_have_one_word() -> None:
-    words = [metric.words for metric in METRICS.values()]
-    assert len(set(words)) == len(words)
+def test_display_names_are_unique() -> None:
+    labels = [metric.words for metric in METRICS.values()]
+    assert len(set(labels)) == len(labels)
 
 
-def test_a_run_says_the_words_while_it_goes_on_and_at_its_end() -> None:
+def test_console_uses_display_names() -> None:
     file = io.StringIO()
     sink = ConsoleSink(Console(file=file, width=200))
     sink.write([started(), done(1, cohort_size=7.0, train_loss=0.25), Evaluated(run="a", round=1, values=FINAL)])
@@ -39,7 +39,7 @@ def test_a_run_says_the_words_while_it_goes_on_and_at_its_end() -> None:
     assert all(f"  {get_display_name(name)}" in file.getvalue().removeprefix(progress) for name in FINAL)
 
 
-def test_the_list_of_runs_has_the_words_at_its_head(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_list_header_uses_display_names(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Store(tmp_path / "fedsim.db") as store:
         store.write([started(), RunEnded(run="a", status="completed", summary={"final": FINAL})])
     assert main(["runs", "--store", str(tmp_path)]) == 0
@@ -47,28 +47,28 @@ def test_the_list_of_runs_has_the_words_at_its_head(tmp_path: Path, capsys: pyte
     assert head[-2:] == [get_display_name("test_accuracy"), get_display_name("test_loss")]
 
 
-def test_reports_and_comparisons_call_a_measure_alike() -> None:
+def test_reports_and_comparisons_use_the_same_labels() -> None:
     shown = {measure.metric: measure.title for measure in comparison.MEASURES}
     assert shown == {metric: get_display_name(metric) for metric in report.MEASURES}
 
 
-def test_the_page_has_the_words_of_the_registry() -> None:
-    page = DisplayNamesModule("fedsim.metrics", "words.js")  # made now: tasks of other tests bring metrics of their own
-    told = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.content.decode())
-    assert told is not None
-    assert json.loads(told[1]) == {name: get_display_name(name) for name in METRICS}
+def test_dashboard_uses_display_names() -> None:
+    page = DisplayNamesModule("fedsim.metrics", "words.js")  # not cached: other tests register more metrics
+    match = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.content.decode())
+    assert match is not None
+    assert json.loads(match[1]) == {name: get_display_name(name) for name in METRICS}
 
 
-def test_panels_of_the_page_have_no_titles_of_their_own() -> None:
+def test_dashboard_panels_define_no_titles() -> None:
     found = re.search(r"const PANELS = \[\n(.*?)\n\];", PANELS.read_text(encoding="utf-8"), re.DOTALL)
     assert found is not None
     first = re.findall(r'(?:metrics: \[|family: |\.\.\.of(?:Clients|Personal)\()"([a-z0-9_]+)"', found[1])
     assert len(first) == len(found[1].splitlines())
-    assert {*first} - {"accuracy"} <= METRICS.keys()  # a task's own, of clients
+    assert {*first} - {"accuracy"} <= METRICS.keys()  # "accuracy" is the task metric of the per-client panels
     assert "title" not in found[1]
 
 
-def test_the_docs_have_the_words_of_the_registry() -> None:
+def test_reference_page_uses_display_names() -> None:
     page = (ROOT / "docs" / "reference/metrics.md").read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| `([a-z0-9_]+)` \| ([^|]+) \|", page, re.MULTILINE))
     assert rows == {name: get_display_name(name) for name in rows}

@@ -18,15 +18,15 @@ from fedsim.service.app import create_app
 from fedsim.service.guard import AccessRules
 from fedsim.service.listening import Server, open_listening_socket
 from fedsim.store.database import Store
-from tests.metrics.conftest import postgres_server
+from tests.metrics.conftest import closed_address, postgres_server
 
-__all__ = ["postgres_server"]
+__all__ = ["closed_address", "postgres_server"]
 
 TOKEN = "a token that nobody guesses"
 SCENARIO = "name: toy\nseed: {seed}\nstrategy:\n  name: {strategy}\n"
 
 
-def begun(run: str, **changes: Any) -> RunStarted:
+def run_started(run: str, **changes: Any) -> RunStarted:
     known = {"name": "toy", "strategy": "fedavg", "seed": 1, "num_clients": 4, "rounds": 10, "wall_time": 1.0} | changes
     return RunStarted(run=run, scenario=SCENARIO.format(**known), **known)
 
@@ -37,15 +37,17 @@ def round_done(run: str, round: int, clients: tuple[int, ...] = (0, 2), **values
     return RoundDone(run=run, round=round, values=known | values, vectors=vectors, wall_time=float(round))
 
 
-def judged(run: str, round: int, accuracy: float) -> Evaluated:
+def evaluated(run: str, round: int, accuracy: float) -> Evaluated:
     return Evaluated(run=run, round=round, values={"test_accuracy": accuracy, "test_loss": 1 - accuracy}, wall_time=1.0)
 
 
-def whole(run: str, *, seed: int = 1, strategy: str = "fedavg", rounds: int = 4, level: float = 0.5) -> list[object]:
-    """Return a whole run: evaluated before round 1 and after every round."""
-    events: list[object] = [begun(run, seed=seed, strategy=strategy, rounds=rounds), judged(run, 0, 0.1)]
+def complete_run(
+    run: str, *, seed: int = 1, strategy: str = "fedavg", rounds: int = 4, level: float = 0.5
+) -> list[object]:
+    """Return the events of a complete run, which is evaluated before round 1 and after every round."""
+    events: list[object] = [run_started(run, seed=seed, strategy=strategy, rounds=rounds), evaluated(run, 0, 0.1)]
     for r in range(1, rounds + 1):
-        events += [round_done(run, r), judged(run, r, level + 0.01 * r + 0.001 * seed)]
+        events += [round_done(run, r), evaluated(run, r, level + 0.01 * r + 0.001 * seed)]
     return [*events, RunEnded(run=run, status="completed", summary={"final": {"test_accuracy": level}}, wall_time=9.0)]
 
 
@@ -82,7 +84,7 @@ def client(store: Store) -> Client:
 
 
 @pytest.fixture
-def locked(store: Store) -> Client:
+def token_client(store: Store) -> Client:
     """A client of a service that has a token."""
     return Client(create_app(store, AccessRules(token=TOKEN, hosts=())), "lab:8080")
 
@@ -96,13 +98,13 @@ def empty_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 
 @pytest.fixture(scope="session")
-def visitor(empty_store: Store) -> Client:
+def shared_client(empty_store: Store) -> Client:
     """A client of a shared service without runs. Tests must not add any."""
     return Client(create_app(empty_store), "localhost")
 
 
 @pytest.fixture(scope="session")
-def stranger(empty_store: Store) -> Client:
+def shared_token_client(empty_store: Store) -> Client:
     """A client of a shared service that has no runs and requires a token."""
     return Client(create_app(empty_store, AccessRules(token=TOKEN, hosts=())), "lab:8080")
 

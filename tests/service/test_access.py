@@ -9,7 +9,7 @@ from fedsim.service.app import create_app
 from fedsim.service.assets import ASSETS
 from fedsim.service.guard import AccessRules, RequestLimits
 from fedsim.store.database import Store
-from tests.service.conftest import TOKEN, Client, begun
+from tests.service.conftest import TOKEN, Client, run_started
 
 JSON = {"content-type": "application/json"}
 HTML = {"accept": "text/html"}
@@ -17,7 +17,7 @@ BEARER = {"authorization": f"Bearer {TOKEN}"}
 
 
 def raw(address: str, path: str, **headers: str) -> int:
-    """Ask for a path exactly as it is written; most clients tidy it first."""
+    """Request a path exactly as it is written. Most HTTP clients would normalize it first."""
     connection = http.client.HTTPConnection(urlsplit(address).netloc, timeout=120)
     connection.request("GET", path, headers=headers)
     status = connection.getresponse().status
@@ -39,45 +39,47 @@ def raw(address: str, path: str, **headers: str) -> int:
         {"cookie": "fedsim_session=; ;;=\x7f"},
     ],
 )
-def test_without_the_token_nothing_is_reported(stranger: Client, path: str, headers: dict[str, str]) -> None:
-    answer = stranger.get(path, headers=headers)
+def test_requests_without_a_valid_token_get_401(
+    shared_token_client: Client, path: str, headers: dict[str, str]
+) -> None:
+    answer = shared_token_client.get(path, headers=headers)
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"] == "Bearer"
 
 
-def test_events_without_the_token_are_not_kept(locked: Client, store: Store) -> None:
-    assert locked.post("/api/events", json=[], headers={"authorization": "Bearer wrong"}).status_code == 401
+def test_events_without_a_valid_token_are_not_stored(token_client: Client, store: Store) -> None:
+    assert token_client.post("/api/events", json=[], headers={"authorization": "Bearer wrong"}).status_code == 401
     assert store.runs() == []
 
 
-def test_with_the_token_everything_is_answered(locked: Client) -> None:
+def test_requests_with_the_token_succeed(token_client: Client) -> None:
     for path in ("/", "/api/runs", "/metrics", "/openapi.json", "/static/main.js"):
-        assert locked.get(path, headers=BEARER).status_code == 200
-    assert locked.get("/nope", headers=BEARER).status_code == 404
+        assert token_client.get(path, headers=BEARER).status_code == 200
+    assert token_client.get("/nope", headers=BEARER).status_code == 404
 
 
-def test_health_needs_no_token_and_tells_nothing(locked: Client) -> None:
-    assert locked.get("/healthz").json() == {"status": "ok"}
+def test_health_check_needs_no_token(token_client: Client) -> None:
+    assert token_client.get("/healthz").json() == {"status": "ok"}
 
 
-def test_a_browser_logs_in_once(locked: Client) -> None:
-    assert 'name="token"' in locked.get("/", headers=HTML).text
-    wrong = locked.post("/login", data={"token": "guess"})
+def test_a_browser_logs_in_once(token_client: Client) -> None:
+    assert 'name="token"' in token_client.get("/", headers=HTML).text
+    wrong = token_client.post("/login", data={"token": "guess"})
     assert (wrong.status_code, "set-cookie" in wrong.headers) == (401, False)
-    right = locked.post("/login", data={"token": TOKEN})
+    right = token_client.post("/login", data={"token": TOKEN})
     assert (right.status_code, right.headers["location"]) == (303, "/")
     cookie = right.headers["set-cookie"]
     assert "HttpOnly" in cookie
     assert "SameSite=strict" in cookie
     assert TOKEN not in cookie
-    assert locked.get("/api/runs", headers={"cookie": cookie.partition(";")[0]}).status_code == 200
+    assert token_client.get("/api/runs", headers={"cookie": cookie.partition(";")[0]}).status_code == 200
 
 
-def test_a_login_is_short(locked: Client) -> None:
-    assert locked.post("/login", data={"token": "x" * 5000}).status_code == 413
+def test_oversized_login_is_413(token_client: Client) -> None:
+    assert token_client.post("/login", data={"token": "x" * 5000}).status_code == 413
 
 
-def test_tokens_are_compared_whole() -> None:
+def test_tokens_must_match_exactly() -> None:
     access = AccessRules(token="é", hosts=())
     assert access.is_valid_token("é")
     assert not access.is_valid_token("e")
@@ -85,17 +87,17 @@ def test_tokens_are_compared_whole() -> None:
 
 
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "10.0.0.1:8080"])
-def test_without_a_token_only_names_of_this_machine_are_answered(visitor: Client, host: str) -> None:
-    """A page elsewhere that points its own name at 127.0.0.1 (DNS rebinding) learns nothing."""
-    assert visitor.get("/api/runs", headers={"host": host}).status_code == 400
+def test_without_a_token_other_host_names_are_rejected(shared_client: Client, host: str) -> None:
+    """A website that points its own name at 127.0.0.1 (DNS rebinding) cannot read any data."""
+    assert shared_client.get("/api/runs", headers={"host": host}).status_code == 400
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1:8080", "[::1]:8080", "LOCALHOST:1"])
-def test_names_of_this_machine_are_answered(visitor: Client, host: str) -> None:
-    assert visitor.get("/api/runs", headers={"host": host}).status_code == 200
+def test_loopback_host_names_are_accepted(shared_client: Client, host: str) -> None:
+    assert shared_client.get("/api/runs", headers={"host": host}).status_code == 200
 
 
-def test_a_body_beyond_the_limit_is_413_whether_announced_or_not(store: Store) -> None:
+def test_oversized_body_is_413_with_or_without_content_length(store: Store) -> None:
     client = Client(create_app(store, AccessRules(limits=RequestLimits(body_bytes=1000))), "localhost")
 
     async def pieces():  # type: ignore[no-untyped-def]  # a body of unknown length is sent in chunks
@@ -108,24 +110,24 @@ def test_a_body_beyond_the_limit_is_413_whether_announced_or_not(store: Store) -
 
 
 @pytest.mark.parametrize("length", ["-1", "1e9", "x", "²"])
-def test_a_length_that_is_none_is_400(visitor: Client, length: str) -> None:
+def test_invalid_content_length_is_400(shared_client: Client, length: str) -> None:
     headers = {**JSON, "content-length": length.encode("latin-1")}
-    assert visitor.request("POST", "/api/events", headers=headers).status_code == 400  # type: ignore[arg-type]
+    assert shared_client.request("POST", "/api/events", headers=headers).status_code == 400  # type: ignore[arg-type]
 
 
 def test_a_long_query_is_414(client: Client) -> None:
     assert client.get(f"/api/runs?text={'x' * 9000}").status_code == 414
 
 
-def test_every_answer_carries_the_policy(client: Client, locked: Client) -> None:
-    for answer in (client.get("/"), client.get("/nope"), client.get("/api/runs"), locked.get("/", headers=HTML)):
+def test_every_response_has_security_headers(client: Client, token_client: Client) -> None:
+    for answer in (client.get("/"), client.get("/nope"), client.get("/api/runs"), token_client.get("/", headers=HTML)):
         assert "script-src 'self';" in answer.headers["content-security-policy"]
         assert "unsafe-eval" not in answer.headers["content-security-policy"]
         assert answer.headers["x-content-type-options"] == "nosniff"
     assert client.get("/api/runs").headers["cache-control"] == "no-store"
 
 
-def test_the_page_loads_nothing_from_elsewhere(client: Client) -> None:
+def test_dashboard_loads_no_external_resources(client: Client) -> None:
     for name in ASSETS:
         if name != "plotly.min.js":
             text = client.get(f"/static/{name}").text.replace("http://www.w3.org/2000/svg", "")
@@ -135,7 +137,7 @@ def test_the_page_loads_nothing_from_elsewhere(client: Client) -> None:
     assert client.get("/docs").status_code == 404
 
 
-def test_files_are_compressed_and_asked_for_once(client: Client) -> None:
+def test_static_files_are_compressed_and_cached(client: Client) -> None:
     first = client.get("/static/plotly.min.js")
     assert first.headers["content-encoding"] == "gzip"
     assert int(first.headers["content-length"]) < len(first.content) / 2
@@ -143,9 +145,9 @@ def test_files_are_compressed_and_asked_for_once(client: Client) -> None:
     assert (again.status_code, again.content) == (304, b"")
 
 
-def test_a_name_with_markup_is_only_ever_json(client: Client, store: Store) -> None:
+def test_run_name_with_markup_is_only_sent_as_json(client: Client, store: Store) -> None:
     name = "<script>alert(1)</script>"
-    store.write([begun("a", name=name)])
+    store.write([run_started("a", name=name)])
     answer = client.get("/api/runs")
     assert answer.json()[0]["name"] == name
     assert answer.headers["content-type"] == "application/json"
@@ -160,6 +162,6 @@ SEGMENTS = (
 
 
 @pytest.mark.parametrize("target", ["etc/passwd", "app.py", "fedsim.db"])
-def test_no_path_leads_to_a_file(address: str, target: str) -> None:
+def test_path_traversal_is_404(address: str, target: str) -> None:
     answers = {path: raw(address, path.format(target)) for path in SEGMENTS}
     assert set(answers.values()) == {404}, answers

@@ -1,4 +1,4 @@
-"""The REST interface: lists, rounds, clients, participation, comparisons; and the 4xx that is due."""
+"""The REST API: run lists, rounds, clients and participation, and the status codes of invalid requests."""
 
 import json
 
@@ -10,7 +10,7 @@ from fedsim.metrics.event_json import to_json
 from fedsim.service.app import create_app
 from fedsim.store import tags
 from fedsim.store.database import Store
-from tests.service.conftest import Client, begun, judged, round_done, whole
+from tests.service.conftest import Client, complete_run, evaluated, round_done, run_started
 
 UNKNOWN = ("nobody", "0" * 16, "x" * 65, "..%2f..%2fetc%2fpasswd", "a%00b", "%ff", "a b", "é", "-1")
 PARTS = (
@@ -34,8 +34,8 @@ def post(client: Client, *events: object) -> int:
 JSON = {"content-type": "application/json"}
 
 
-def test_runs_are_listed_with_the_fields_of_the_contract(client: Client, store: Store) -> None:
-    store.write(whole("a", seed=3))  # type: ignore[arg-type]
+def test_run_list_has_the_documented_fields(client: Client, store: Store) -> None:
+    store.write(complete_run("a", seed=3))  # type: ignore[arg-type]
     (row,) = client.get("/api/runs").json()
     expected = {
         "id": "a",
@@ -55,7 +55,9 @@ def test_an_empty_store_lists_no_runs(client: Client) -> None:
 
 
 def test_runs_are_filtered_and_paged(client: Client, store: Store) -> None:
-    store.write([begun(f"r{k}", name=f"Name {k}", strategy="mifa" if k % 2 else "fedavg", seed=k) for k in range(7)])
+    store.write(
+        [run_started(f"r{k}", name=f"Name {k}", strategy="mifa" if k % 2 else "fedavg", seed=k) for k in range(7)]
+    )
 
     def ids(**query: object) -> list[str]:
         return [row["id"] for row in client.get("/api/runs", params=query).json()]  # type: ignore[arg-type]
@@ -74,8 +76,10 @@ def test_runs_are_filtered_and_paged(client: Client, store: Store) -> None:
     assert ids(text="BEST") == ["r3"]
 
 
-def test_the_small_curve_ends_with_the_last_value(client: Client, store: Store) -> None:
-    store.write([begun("a", rounds=500), *(judged("a", r, r / 1000) for r in range(0, 501, 7)), round_done("a", 500)])
+def test_sparkline_ends_with_the_last_value(client: Client, store: Store) -> None:
+    store.write(
+        [run_started("a", rounds=500), *(evaluated("a", r, r / 1000) for r in range(0, 501, 7)), round_done("a", 500)]
+    )
     (row,) = client.get("/api/runs?spark=20").json()
     assert row["spark"]["metric"] == "test_accuracy"
     assert len(row["spark"]["values"]) == 20
@@ -83,8 +87,8 @@ def test_the_small_curve_ends_with_the_last_value(client: Client, store: Store) 
     assert row["spark"]["values"] == sorted(row["spark"]["values"])
 
 
-def test_a_run_tells_everything_but_its_measurements(client: Client, store: Store) -> None:
-    store.write(whole("a"))  # type: ignore[arg-type]
+def test_run_details_have_scenario_summary_and_metric_names(client: Client, store: Store) -> None:
+    store.write(complete_run("a"))  # type: ignore[arg-type]
     found = client.get("/api/runs/a").json()
     assert found["scenario"].startswith("name: toy")
     assert found["summary"] == {"final": {"test_accuracy": 0.5}}
@@ -92,8 +96,8 @@ def test_a_run_tells_everything_but_its_measurements(client: Client, store: Stor
     assert client.get("/api/runs/a/scenario").text == found["scenario"]
 
 
-def test_rounds_come_after_the_one_that_is_known(client: Client, store: Store) -> None:
-    store.write(whole("a"))  # type: ignore[arg-type]
+def test_rounds_are_filtered_by_since_and_limit(client: Client, store: Store) -> None:
+    store.write(complete_run("a"))  # type: ignore[arg-type]
     assert [row["round"] for row in client.get("/api/runs/a/rounds").json()] == [0, 1, 2, 3, 4]
     rows = client.get("/api/runs/a/rounds?since=2").json()
     assert [row["round"] for row in rows] == [3, 4]
@@ -102,16 +106,16 @@ def test_rounds_come_after_the_one_that_is_known(client: Client, store: Store) -
 
 
 def test_numbers_that_are_not_finite_are_strict_json(client: Client, store: Store) -> None:
-    store.write([begun("a"), round_done("a", 1, train_loss=float("nan"), update_norm=float("inf"))])
+    store.write([run_started("a"), round_done("a", 1, train_loss=float("nan"), update_norm=float("inf"))])
     (row,) = client.get("/api/runs/a/rounds").json()
     assert (row["train_loss"], row["update_norm"]) == ("nan", "inf")
     series = client.get("/api/runs/a/series?metric=train_loss&metric=update_norm").json()
     assert series["train_loss"] == {"round": [1], "value": [None]}
 
 
-def test_a_long_series_is_thinned_and_keeps_its_ends_and_its_spike(client: Client, store: Store) -> None:
+def test_downsampled_series_keeps_its_ends_and_spikes(client: Client, store: Store) -> None:
     values = {r: 99.0 if r == 1234 else r / 3000 for r in range(1, 3001)}
-    store.write([begun("a"), *(RoundDone(run="a", round=r, values={"train_loss": v}) for r, v in values.items())])
+    store.write([run_started("a"), *(RoundDone(run="a", round=r, values={"train_loss": v}) for r, v in values.items())])
     series = client.get("/api/runs/a/series?metric=train_loss&points=100").json()["train_loss"]
     assert len(series["round"]) <= 100
     assert (series["round"][0], series["round"][-1]) == (1, 3000)
@@ -119,22 +123,22 @@ def test_a_long_series_is_thinned_and_keeps_its_ends_and_its_spike(client: Clien
     assert all(values[r] == v for r, v in zip(series["round"], series["value"], strict=True))
 
 
-def test_the_table_has_every_value(client: Client, store: Store) -> None:
-    store.write([begun("a"), RoundDone(run="a", round=1, values={"train_loss": 0.1, "cohort_size": 2.0})])
+def test_csv_export_has_every_value(client: Client, store: Store) -> None:
+    store.write([run_started("a"), RoundDone(run="a", round=1, values={"train_loss": 0.1, "cohort_size": 2.0})])
     assert client.get("/api/runs/a/rounds.csv").text == (
         "run,round,metric,value\na,1,cohort_size,2.0\na,1,train_loss,0.1\n"
     )
 
 
 def test_notices_keep_their_order(client: Client, store: Store) -> None:
-    told = [Notice(run="a", round=r, kind="crash", text=f"boom {r}", client=r) for r in (1, 2, 3)]
-    store.write([begun("a"), *told])
+    posted = [Notice(run="a", round=r, kind="crash", text=f"boom {r}", client=r) for r in (1, 2, 3)]
+    store.write([run_started("a"), *posted])
     assert [one["text"] for one in client.get("/api/runs/a/notices?limit=2").json()] == ["boom 2", "boom 3"]
 
 
-def test_participation_comes_in_blocks(client: Client, store: Store) -> None:
+def test_participation_is_averaged_over_blocks(client: Client, store: Store) -> None:
     cohorts = {1: (0, 1), 2: (0,), 3: (2, 3), 4: ()}
-    store.write([begun("a"), *(round_done("a", r, clients) for r, clients in cohorts.items())])
+    store.write([run_started("a"), *(round_done("a", r, clients) for r, clients in cohorts.items())])
     exact = client.get("/api/runs/a/participation").json()
     assert exact["share"] == [[1, 1, 0, 0], [1, 0, 0, 0], [0, 0, 1, 0], [0, 0, 1, 0]]
     coarse = client.get("/api/runs/a/participation?rows=2&columns=2").json()
@@ -143,13 +147,13 @@ def test_participation_comes_in_blocks(client: Client, store: Store) -> None:
 
 
 def test_a_run_without_participants_has_no_blocks(client: Client, store: Store) -> None:
-    store.write([begun("a")])
+    store.write([run_started("a")])
     assert client.get("/api/runs/a/participation").json()["share"] == []
 
 
-def test_clients_tell_how_often_and_when_last(client: Client, store: Store) -> None:
+def test_clients_have_participation_counts_and_last_round(client: Client, store: Store) -> None:
     crash = Notice(run="a", round=2, kind="crash", text="boom", client=3)
-    store.write([begun("a"), round_done("a", 1, (0, 2)), round_done("a", 2, (2,)), crash])
+    store.write([run_started("a"), round_done("a", 1, (0, 2)), round_done("a", 2, (2,)), crash])
     found = client.get("/api/runs/a/clients").json()
     assert [(c["rounds"], c["last"], c["failures"]) for c in found["clients"]] == [
         (1, 1, 0), (0, None, 0), (2, 2, 0), (0, None, 1),
@@ -159,8 +163,8 @@ def test_clients_tell_how_often_and_when_last(client: Client, store: Store) -> N
 
 
 @pytest.mark.parametrize("run", UNKNOWN)
-def test_an_unknown_or_malformed_run_is_404(visitor: Client, run: str) -> None:
-    found = {part: visitor.get(f"/api/runs/{run}{part}").status_code for part in PARTS}
+def test_an_unknown_or_malformed_run_is_404(shared_client: Client, run: str) -> None:
+    found = {part: shared_client.get(f"/api/runs/{run}{part}").status_code for part in PARTS}
     assert found == dict.fromkeys(PARTS, 404)
 
 
@@ -173,8 +177,8 @@ def test_an_unknown_or_malformed_run_is_404(visitor: Client, run: str) -> None:
         "/static//etc/passwd", "/static/%2fetc%2fpasswd", "/api/..%2f..%2fetc%2fpasswd", "/%2e%2e/%2e%2e/etc/passwd",
     ],
 )  # fmt: skip
-def test_any_other_path_is_404(visitor: Client, path: str) -> None:
-    assert visitor.get(path).status_code == 404
+def test_any_other_path_is_404(shared_client: Client, path: str) -> None:
+    assert shared_client.get(path).status_code == 404
 
 
 @pytest.mark.parametrize(
@@ -182,18 +186,17 @@ def test_any_other_path_is_404(visitor: Client, path: str) -> None:
     ["/api/runs?limit=0", "/api/runs?limit=x", "/api/runs?seed=1e3", "/api/compare", "/api/compare?run=a&x=miles",
      "/api/runs/a/participation?rows=100000", "/api/runs/a/rounds?since=1e99", "/api/runs?status=asleep"],
 )  # fmt: skip
-def test_a_query_that_makes_no_sense_is_422(client: Client, store: Store, path: str) -> None:
-    store.write([begun("a")])
-    assert client.get(path).status_code == 422
+def test_invalid_query_is_422(shared_client: Client, path: str) -> None:
+    assert shared_client.get(path).status_code == 422
 
 
 def test_an_unknown_run_among_those_compared_is_404(client: Client, store: Store) -> None:
-    store.write([begun("a")])
+    store.write([run_started("a")])
     assert client.get("/api/compare?run=a&run=b").status_code == 404
 
 
-def test_events_that_come_in_are_in_the_store(client: Client, store: Store) -> None:
-    given = whole("a")
+def test_posted_events_are_stored(client: Client, store: Store) -> None:
+    given = complete_run("a")
     assert post(client, *given) == 200
     with Store(store.url.set(database=str(store.url.database) + ".other")) as other:
         other.write(given)  # type: ignore[arg-type]
@@ -202,25 +205,25 @@ def test_events_that_come_in_are_in_the_store(client: Client, store: Store) -> N
     assert all(np.array_equal(ours[r], theirs[r]) for r in theirs)
 
 
-def test_a_strategy_deep_in_a_folder_of_ones_own_is_taken(client: Client, store: Store) -> None:
+def test_long_plugin_names_are_accepted(client: Client, store: Store) -> None:
     name = "./strategies of the thesis/second_attempt/fading_memory_rule.py:Fading"
     metric = f"probe_variance.{name}_{'x' * 100}"
-    told = RoundDone(run="a", round=1, values={metric: 0.5}, vectors={"Trust": np.ones(4)})
-    assert post(client, begun("a", strategy=name), told) == 200
+    posted = RoundDone(run="a", round=1, values={metric: 0.5}, vectors={"Trust": np.ones(4)})
+    assert post(client, run_started("a", strategy=name), posted) == 200
     assert (store.runs()[0].strategy, store.values()) == (name, [("a", 1, metric, 0.5)])
 
 
-def test_events_told_twice_change_nothing(client: Client, store: Store) -> None:
-    given = [*whole("a"), RolledBack(run="a", round=2), round_done("a", 3)]
+def test_posting_events_twice_changes_nothing(client: Client, store: Store) -> None:
+    given = [*complete_run("a"), RolledBack(run="a", round=2), round_done("a", 3)]
     post(client, *given)
     before = store.values(), store.runs()
     post(client, *given)
     assert (store.values(), store.runs()) == before
 
 
-def test_values_survive_the_wire_exactly(client: Client, store: Store) -> None:
+def test_posted_values_are_stored_exactly(client: Client, store: Store) -> None:
     values = {"train_loss": 0.1 + 0.2, "update_norm": float("inf"), "update_variance": 5e-324}
-    post(client, begun("a", seed=2**100), RoundDone(run="a", round=1, values=values))
+    post(client, run_started("a", seed=2**100), RoundDone(run="a", round=1, values=values))
     assert {metric: value for _, _, metric, value in store.values()} == values
     assert store.runs()[0].seed == 2**100
 
@@ -249,24 +252,24 @@ ARRAY = {"dtype": "<i8", "shape": [1], "data": "AAAAAAAAAAA="}
         ({"unknown": 1}, 422),
     ],
 )
-def test_an_event_that_is_none_is_rejected_and_nothing_is_kept(
-    client: Client, store: Store, changes: dict[str, object], status: int
+def test_invalid_event_rejects_the_whole_batch(
+    shared_client: Client, empty_store: Store, changes: dict[str, object], status: int
 ) -> None:
     bad = json.loads(to_json(round_done("a", 1))) | changes
-    good = json.loads(to_json(begun("a")))
-    assert client.post("/api/events", json=[good, bad]).status_code == status
-    assert store.runs() == []
+    good = json.loads(to_json(run_started("a")))
+    assert shared_client.post("/api/events", json=[good, bad]).status_code == status
+    assert empty_store.runs() == []
 
 
 @pytest.mark.parametrize("body", ["", "{", "[{]", "\xff", "nul", "[1e999", DEEP[:1799]])
-def test_malformed_json_is_400(visitor: Client, body: str) -> None:
-    answer = visitor.post("/api/events", content=body.encode("latin-1"), headers=JSON)
+def test_malformed_json_is_400(shared_client: Client, body: str) -> None:
+    answer = shared_client.post("/api/events", content=body.encode("latin-1"), headers=JSON)
     assert answer.status_code in ((400, 422) if body == "" else (400,))
 
 
 @pytest.mark.parametrize("body", ["{}", "1", "null", DEEP, '[{"event": "RoundDone"}]', "[" + "9" * 5000 + "]"])
-def test_json_that_is_no_list_of_events_is_4xx(visitor: Client, body: str) -> None:
-    assert 400 <= visitor.post("/api/events", content=body, headers=JSON).status_code < 500
+def test_json_that_is_not_a_list_of_events_is_4xx(shared_client: Client, body: str) -> None:
+    assert 400 <= shared_client.post("/api/events", content=body, headers=JSON).status_code < 500
 
 
 def test_a_deep_summary_is_rejected(client: Client) -> None:
@@ -274,18 +277,18 @@ def test_a_deep_summary_is_rejected(client: Client) -> None:
     assert client.post("/api/events", content=f"[{{{event}}}]", headers=JSON).status_code in (400, 422)
 
 
-def test_a_page_elsewhere_cannot_post_events(client: Client) -> None:
+def test_cross_site_form_cannot_post_events(client: Client) -> None:
     """A form, or a fetch without preflight, can only send these types."""
     for kind in ("text/plain", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x"):
         answer = client.post("/api/events", content="[]", headers={"content-type": kind})
         assert answer.status_code in (400, 422)
 
 
-def test_a_store_that_can_only_be_read_takes_no_events(store: Store) -> None:
-    assert post(Client(create_app(store, writes=False), "localhost"), begun("a")) == 503
+def test_read_only_store_rejects_events(store: Store) -> None:
+    assert post(Client(create_app(store, writes=False), "localhost"), run_started("a")) == 503
 
 
-def test_a_store_that_is_gone_is_503_in_words(client: Client, store: Store) -> None:
+def test_unavailable_store_is_503(client: Client, store: Store) -> None:
     with store.reading() as connection:
         for table in ("runs", "metrics"):
             connection.exec_driver_sql(f"ALTER TABLE {table} RENAME TO {table}_away")

@@ -1,4 +1,4 @@
-"""Fifty writers at once, the service killed or its database restarted in between: every event exactly once."""
+"""Fifty writers send events while the service is killed or its database restarts. Each event is stored once."""
 
 import os
 import signal
@@ -24,7 +24,7 @@ WRITERS, ROUNDS, BATCH = 50, 40, 4
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 
-class Served:
+class ServiceProcess:
     """`fedsim serve` as a process of its own, always at the same port."""
 
     def __init__(self, store: str) -> None:
@@ -49,15 +49,15 @@ class Served:
 
 
 @contextmanager
-def served(store: str) -> Iterator[Served]:
-    service = Served(store)
+def served(store: str) -> Iterator[ServiceProcess]:
+    service = ServiceProcess(store)
     service.start()
     yield service
     service.kill()
 
 
 def write_all(url: str, folder: Path, halfway: Callable[[], None]) -> None:
-    """Let every writer tell half its run, then let `halfway` happen while all go on."""
+    """Run all writers, and call `halfway` once each of them has sent half of its events."""
     reached = threading.Barrier(WRITERS + 1, timeout=120)
 
     def writer(number: int) -> None:
@@ -72,7 +72,7 @@ def write_all(url: str, folder: Path, halfway: Callable[[], None]) -> None:
             sink.write(events[first : first + BATCH])
             sink.tick()
         sink.write([RunEnded(run=run, status="completed", wall_time=9.0)])
-        sink._spool.close()  # a writer that ends without a word, as if it were killed
+        sink._spool.close()  # End without a final delivery, as a killed process would.
         sink._close_connection()
 
     threads = [threading.Thread(target=writer, args=(number,)) for number in range(WRITERS)]
@@ -84,8 +84,8 @@ def write_all(url: str, folder: Path, halfway: Callable[[], None]) -> None:
         thread.join(120)
 
 
-def bring_home(url: str, folder: Path) -> None:
-    """A later run beside the others delivers what waits in their spools."""
+def deliver_spools(url: str, folder: Path) -> None:
+    """Start one more run next to the others, which delivers the events that remain in their spools."""
     (folder / "last").mkdir()
     sink = HttpSink(url, folder / "last" / SPOOL)
     sink.write([started("last")])
@@ -102,7 +102,7 @@ def check(store: Store) -> None:
     assert runs == {f"run-{n}": ("completed", ROUNDS) for n in range(WRITERS)}
 
 
-def test_a_service_that_is_killed_loses_nothing_and_repeats_nothing(tmp_path: Path) -> None:
+def test_events_are_stored_once_when_the_service_is_killed(tmp_path: Path) -> None:
     file = tmp_path / "service" / "fedsim.db"
     with served(str(file)) as service:
 
@@ -111,13 +111,13 @@ def test_a_service_that_is_killed_loses_nothing_and_repeats_nothing(tmp_path: Pa
             service.start()
 
         write_all(service.url, tmp_path / "runs", restart)
-        bring_home(service.url, tmp_path / "runs")
+        deliver_spools(service.url, tmp_path / "runs")
         assert len(httpx.get(f"{service.url}/api/runs?limit=500").json()) == WRITERS + 1
     with Store(file, create=False) as store:
         check(store)
 
 
-def test_a_postgresql_that_restarts_loses_nothing_and_repeats_nothing(postgres_server: Server, tmp_path: Path) -> None:
+def test_events_are_stored_once_when_postgresql_restarts(postgres_server: Server, tmp_path: Path) -> None:
     engine = create_engine(postgres_server.url.replace("postgresql://", "postgresql+psycopg://"))
     with engine.begin() as connection:
         connection.execute(text("DROP SCHEMA public CASCADE"))
@@ -125,13 +125,13 @@ def test_a_postgresql_that_restarts_loses_nothing_and_repeats_nothing(postgres_s
     engine.dispose()
     with served(postgres_server.url) as service:
         write_all(service.url, tmp_path / "runs", postgres_server.restart)
-        bring_home(service.url, tmp_path / "runs")
+        deliver_spools(service.url, tmp_path / "runs")
     with Store(postgres_server.url, create=False) as store:
         check(store)
 
 
 def test_the_service_ends_on_a_signal_with_its_streams_open(tmp_path: Path) -> None:
-    service = Served(str(tmp_path / "fedsim.db"))
+    service = ServiceProcess(str(tmp_path / "fedsim.db"))
     service.start()
     assert service._process is not None
     with httpx.stream("GET", f"{service.url}/api/stream", timeout=120) as answer:

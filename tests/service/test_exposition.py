@@ -5,7 +5,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from fedsim.service.prometheus import MOST_RUNS
 from fedsim.store.database import Store
-from tests.service.conftest import Client, begun, judged, round_done, whole
+from tests.service.conftest import Client, complete_run, evaluated, round_done, run_started
 
 ORDER = ("status", "run", "name", "strategy", "seed", "direction")
 Samples = dict[tuple[str, ...], float]
@@ -28,8 +28,10 @@ def test_an_empty_store_is_exposed(client: Client) -> None:
 
 
 def test_a_run_is_exposed_with_its_last_values(client: Client, store: Store) -> None:
-    store.write([begun("a"), judged("a", 0, 0.1), *(round_done("a", r, update_variance=2.0) for r in (1, 2, 4))])
-    store.write([judged("a", 4, 0.75)])
+    store.write(
+        [run_started("a"), evaluated("a", 0, 0.1), *(round_done("a", r, update_variance=2.0) for r in (1, 2, 4))]
+    )
+    store.write([evaluated("a", 4, 0.75)])
     found = samples(client)
     of = ("a", "toy", "fedavg", "1")
     assert found["fedsim_runs", "running"] == 1
@@ -44,16 +46,16 @@ def test_a_run_is_exposed_with_its_last_values(client: Client, store: Store) -> 
 
 
 def test_labels_are_bounded_in_number_and_length(client: Client, store: Store) -> None:
-    store.write([begun(f"r{k}", name="n" * 5000) for k in range(3 * MOST_RUNS)])
+    store.write([run_started(f"r{k}", name="n" * 5000) for k in range(3 * MOST_RUNS)])
     found = samples(client)
     assert len([key for key in found if key[0] == "fedsim_round"]) == MOST_RUNS
     assert found["fedsim_runs", "running"] == 3 * MOST_RUNS
     assert max(len(label) for key in found for label in key) <= 60
 
 
-def test_any_name_is_a_label(client: Client, store: Store) -> None:
+def test_any_run_name_is_a_valid_label(client: Client, store: Store) -> None:
     name = 'a "quoted" \\ name\n{with="everything"} \U0001f600'
-    store.write([begun("a", name=name)])
+    store.write([run_started("a", name=name)])
     assert ("fedsim_round", "a", name, "fedavg", "1") in samples(client)
 
 
@@ -71,8 +73,8 @@ INJECTED = (
 
 @pytest.mark.parametrize("text", INJECTED)
 @pytest.mark.slow
-def test_no_name_adds_a_line_a_label_or_a_sample(client: Client, store: Store, text: str) -> None:
-    store.write([begun("a", name=text, strategy=text), judged("a", 0, 0.1), round_done("a", 1)])
+def test_run_name_cannot_inject_lines_labels_or_samples(client: Client, store: Store, text: str) -> None:
+    store.write([run_started("a", name=text, strategy=text), evaluated("a", 0, 0.1), round_done("a", 1)])
     found = samples(client)
     lines = [line for line in client.get("/metrics").text.split("\n") if line and not line.startswith("#")]
     assert len(lines) == len(found)
@@ -81,12 +83,12 @@ def test_no_name_adds_a_line_a_label_or_a_sample(client: Client, store: Store, t
 
 
 def test_values_that_are_not_finite_are_exposed(client: Client, store: Store) -> None:
-    store.write([begun("a"), round_done("a", 1, train_loss=float("inf"), update_variance=float("nan"))])
+    store.write([run_started("a"), round_done("a", 1, train_loss=float("inf"), update_variance=float("nan"))])
     found = samples(client)
     assert found["fedsim_train_loss", "a", "toy", "fedavg", "1"] == float("inf")
 
 
 def test_finished_runs_are_counted(client: Client, store: Store) -> None:
-    store.write([*whole("a"), begun("b")])  # type: ignore[list-item]
+    store.write([*complete_run("a"), run_started("b")])  # type: ignore[list-item]
     found = samples(client)
     assert (found["fedsim_runs", "completed"], found["fedsim_runs", "running"]) == (1, 1)

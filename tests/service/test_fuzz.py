@@ -14,11 +14,11 @@ from schemathesis.specs.openapi.checks import (
 from fedsim.service.app import create_app
 from fedsim.service.guard import AccessRules
 from fedsim.store.database import Store
-from tests.service.conftest import begun, judged, round_done
+from tests.service.conftest import evaluated, round_done, run_started
 
 pytestmark = pytest.mark.slow
 
-ENDLESS = "/stream"
+STREAM_SUFFIX = "/stream"
 AS_DECLARED = [
     status_code_conformance, content_type_conformance, response_headers_conformance, response_schema_conformance,
 ]  # fmt: skip
@@ -31,43 +31,47 @@ OPERATIONS = [
 ]  # fmt: skip
 
 
-CANNOT_BE_WRONG = {
+WITHOUT_INVALID_INPUTS = {
     "GET /api/runs/{run}", "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /healthz",
     "GET /metrics",
 }  # fmt: skip
-"""They take nothing, or any text: there is no request against their schema."""
-RIGHT, WRONG = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE
+"""These operations take no input or accept any text, so no request can violate their schema."""
+VALID, INVALID = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE
 WITH_MOST_INPUTS = {"POST /api/events", "GET /api/compare", "GET /api/runs/{run}/series"}
-TRIED = [
-    *((one, RIGHT) for one in OPERATIONS),
+CASES = [
+    *((one, VALID) for one in OPERATIONS),
     *(
-        pytest.param(one, WRONG, marks=() if one in WITH_MOST_INPUTS else pytest.mark.full)
+        pytest.param(one, INVALID, marks=() if one in WITH_MOST_INPUTS else pytest.mark.full)
         for one in OPERATIONS
-        if one not in CANNOT_BE_WRONG
+        if one not in WITHOUT_INVALID_INPUTS
     ),
 ]
 
 
 @pytest.fixture
 def operations(store: Store) -> dict[str, schemathesis.schemas.APIOperation]:
-    store.write([begun("a"), judged("a", 0, 0.1), round_done("a", 1)])
+    store.write([run_started("a"), evaluated("a", 0, 0.1), round_done("a", 1)])
     app = create_app(store, AccessRules(hosts=("testserver",)))
     found = [result.ok() for result in schemathesis.openapi.from_asgi("/openapi.json", app).get_all_operations()]
-    return {one.label: one for one in found if not one.path.endswith(ENDLESS)}
+    return {one.label: one for one in found if not one.path.endswith(STREAM_SUFFIX)}
 
 
-def test_every_operation_is_tried(operations: dict[str, schemathesis.schemas.APIOperation]) -> None:
+def test_every_operation_is_fuzzed(operations: dict[str, schemathesis.schemas.APIOperation]) -> None:
     assert sorted(operations) == OPERATIONS
 
 
-@pytest.mark.parametrize(("label", "mode"), TRIED)
-def test_every_answer_is_declared_and_none_is_a_server_error(
-    operations: dict[str, schemathesis.schemas.APIOperation], label: str, mode: schemathesis.GenerationMode
+@pytest.mark.parametrize("examples", [8, pytest.param(25, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("label", "mode"), CASES)
+def test_responses_match_the_openapi_document(
+    operations: dict[str, schemathesis.schemas.APIOperation],
+    label: str,
+    mode: schemathesis.GenerationMode,
+    examples: int,
 ) -> None:
     cases = operations[label].as_strategy(generation_mode=mode)
 
     @settings(
-        max_examples=25,
+        max_examples=examples,
         deadline=None,
         database=None,
         derandomize=True,

@@ -13,11 +13,11 @@ from fedsim.analysis.paired import paired_difference
 from fedsim.metrics import RoundDone, RunEnded
 from fedsim.service.thinning import select_point_indices
 from fedsim.store.database import Store
-from tests.service.conftest import Client, begun, judged, whole
+from tests.service.conftest import Client, complete_run, evaluated, run_started
 
 
 @given(st.lists(st.floats(width=32), max_size=400), st.integers(4, 60))
-def test_thinning_keeps_ends_extremes_and_order(values: list[float], points: int) -> None:
+def test_downsampling_keeps_ends_extremes_and_order(values: list[float], points: int) -> None:
     array = np.array(values, np.float64)
     places = select_point_indices(array, points)
     assert len(places) <= max(points, 4)
@@ -38,8 +38,8 @@ def compared(client: Client, *runs: str, **query: object) -> Any:
 @pytest.fixture
 def three_seeds(store: Store) -> None:
     for seed in (1, 2, 3):
-        store.write(whole(f"avg{seed}", seed=seed, strategy="fedavg", level=0.5))  # type: ignore[arg-type]
-        store.write(whole(f"mifa{seed}", seed=seed, strategy="mifa", level=0.6 + 0.01 * seed))  # type: ignore[arg-type]
+        store.write(complete_run(f"avg{seed}", seed=seed, strategy="fedavg", level=0.5))  # type: ignore[arg-type]
+        store.write(complete_run(f"mifa{seed}", seed=seed, strategy="mifa", level=0.6 + 0.01 * seed))  # type: ignore[arg-type]
 
 
 ALL = tuple(f"{name}{seed}" for name in ("avg", "mifa") for seed in (1, 2, 3))
@@ -69,9 +69,9 @@ def test_differences_are_paired_by_seed(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("three_seeds")
-def test_runs_that_diverged_or_still_go_on_are_no_results(client: Client, store: Store) -> None:
-    store.write([RunEnded(run="mifa2", status="diverged", summary={}, wall_time=9.0), begun("new", seed=4)])
-    store.write([judged("new", 0, 0.9)])
+def test_diverged_and_running_runs_are_excluded(client: Client, store: Store) -> None:
+    store.write([RunEnded(run="mifa2", status="diverged", summary={}, wall_time=9.0), run_started("new", seed=4)])
+    store.write([evaluated("new", 0, 0.9)])
     found = compared(client, *ALL, "new")
     assert [row["value"]["count"] for row in found["table"]] == [3, 2]
     assert [group["not_counted"] for group in found["groups"]] == ["1 running", "1 diverged"]
@@ -95,26 +95,26 @@ def test_the_first_group_is_the_baseline(client: Client) -> None:
         ("virtual", [None] * 5),
     ],
 )
-def test_axes_are_what_was_used_up_to_a_round(client: Client, store: Store, axis: str, expected: list[float]) -> None:
-    store.write(whole("a"))  # type: ignore[arg-type]
+def test_x_axes_are_cumulative(client: Client, store: Store, axis: str, expected: list[float]) -> None:
+    store.write(complete_run("a"))  # type: ignore[arg-type]
     found = compared(client, "a", x=axis)
     assert found["runs"][0]["x"] == expected
     assert found["groups"][0]["round"] == [0, 1, 2, 3, 4]
 
 
-def test_simulated_time_is_the_clock_itself(client: Client, store: Store) -> None:
+def test_simulated_time_is_not_accumulated(client: Client, store: Store) -> None:
     clock = [RoundDone(run="a", round=r, values={"virtual_s": 1.5 * r}) for r in (1, 2)]
-    store.write([begun("a"), judged("a", 0, 0.1), *clock, judged("a", 2, 0.3)])
+    store.write([run_started("a"), evaluated("a", 0, 0.1), *clock, evaluated("a", 2, 0.3)])
     assert compared(client, "a", x="virtual")["runs"][0]["x"] == [0, 3]
 
 
 @pytest.mark.slow
-def test_twenty_long_runs_are_thinned_and_keep_their_last_points(client: Client, store: Store) -> None:
+def test_long_runs_are_downsampled_and_keep_their_last_points(client: Client, store: Store) -> None:
     rng = np.random.default_rng(1)
     values = rng.random((20, 1000))
     for k in range(20):
         rounds = [RoundDone(run=f"r{k}", round=r + 1, values={"train_loss": values[k, r]}) for r in range(1000)]
-        store.write([begun(f"r{k}", seed=k), *rounds])
+        store.write([run_started(f"r{k}", seed=k), *rounds])
     found = compared(client, *(f"r{k}" for k in range(20)), metric="train_loss", points=50)
     assert [run["y"][-1] for run in found["runs"]] == values[:, -1].tolist()
     assert all(len(run["y"]) <= 50 and run["round"][-1] == 1000 for run in found["runs"])
@@ -124,14 +124,14 @@ def test_twenty_long_runs_are_thinned_and_keep_their_last_points(client: Client,
 
 def test_values_that_are_not_finite_are_gaps(client: Client, store: Store) -> None:
     rounds = [RoundDone(run="a", round=r, values={"train_loss": v}) for r, v in ((1, nan), (2, inf), (3, 0.5))]
-    store.write([begun("a"), *rounds])
+    store.write([run_started("a"), *rounds])
     found = compared(client, "a", metric="train_loss")
     assert found["runs"][0]["y"] == [None, None, 0.5]
     assert found["groups"][0]["mean"] == [0.5]
 
 
-def test_a_metric_that_nobody_reports_is_an_empty_picture(client: Client, store: Store) -> None:
-    store.write([begun("a"), begun("b", strategy="mifa")])
+def test_unreported_metric_gives_empty_curves(client: Client, store: Store) -> None:
+    store.write([run_started("a"), run_started("b", strategy="mifa")])
     found = compared(client, "a", "b", metric="distance")
     assert found["runs"] == []
     assert [group["mean"] for group in found["groups"]] == [[], []]
@@ -141,7 +141,7 @@ def about(run: str, text: str, name: str = "x", seed: int = 1) -> RunDescription
     return RunDescription(run, name, "fedstale", seed, text)
 
 
-def test_a_group_is_called_what_sets_it_apart() -> None:
+def test_groups_are_labeled_by_their_differing_settings() -> None:
     text = "name: x\nmodel: {{name: mlp}}\nstrategy: {{name: fedstale, beta: {}}}\ndata: {{alpha: {}}}\n"
     made = [about(f"r{k}", text.format(b, a)) for k, (b, a) in enumerate([(0.1, 1), (0.5, 1), (0.5, 2)])]
     assert [group.label for group in group_by_scenario(made)] == [
@@ -156,7 +156,7 @@ def test_names_that_differ_are_the_labels() -> None:
     assert [group.label for group in group_by_scenario(made)] == ["first", "second"]
 
 
-def test_labels_are_distinguished_even_when_nothing_else_tells() -> None:
+def test_group_labels_are_always_unique() -> None:
     made = [
         RunDescription("a", "x", "mifa", 1, "data: {p: [1, 2]}"),
         RunDescription("b", "x", "mifa", 1, "data: {p: [1, 2, null]}"),
@@ -164,7 +164,7 @@ def test_labels_are_distinguished_even_when_nothing_else_tells() -> None:
     assert len({group.label for group in group_by_scenario(made)}) == 2
 
 
-def test_long_data_before_the_strategy_hide_no_difference() -> None:
+def test_long_scenarios_still_show_their_differences() -> None:
     text = "data:\n" + "  - 1\n" * 21_000 + "strategy:\n  beta: {}\nseed: {}\n"
     made = [about(f"r{k}", text.format(k // 2, k % 2), seed=k % 2) for k in range(4)]
     assert [(group.label, [*group.results]) for group in group_by_scenario(made)] == [
@@ -177,11 +177,11 @@ def test_long_data_before_the_strategy_hide_no_difference() -> None:
     "text",
     ["", "[1, 2]", "a: [", "\t", "{" * 5000, "a: &a [*a]", "a: &a [*a, *a]", "x: " + "[" * 3000, "&a a: *a", "? : ?"],
 )
-def test_texts_that_are_no_scenario_do_no_harm(text: str) -> None:
+def test_invalid_yaml_is_tolerated(text: str) -> None:
     assert isinstance(flatten_yaml(text), dict)
 
 
-def test_an_exploding_text_is_cut_short() -> None:
+def test_yaml_alias_expansion_is_limited() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{k}: &a{k} [{', '.join([f'*a{k - 1}'] * 9)}]" for k in range(1, 30)]
     assert len(flatten_yaml("\n".join(lines))) <= 20_000

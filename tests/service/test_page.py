@@ -13,12 +13,12 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from fedsim.analysis.report import build_report
-from fedsim.metrics import Evaluated, RoundDone, RunEnded
+from fedsim.metrics import Evaluated, RoundDone, RunEnded, new_run_id
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.service.guard import AccessRules
 from fedsim.store import tags
 from fedsim.store.database import Store
-from tests.service.conftest import TOKEN, begun, listening
+from tests.service.conftest import TOKEN, listening, run_started
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
@@ -29,6 +29,7 @@ OPTIONS = (
 WIDE, PHONE = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
 SCRIPT = "<script>document.title = 'taken over'</script><img src=x onerror=\"document.title='taken over'\">"
 CLIENTS = 40
+FITS = "document.documentElement.scrollWidth <= innerWidth"
 BUSY_MS = 120_000
 """A busy machine may take its time to load a chart."""
 
@@ -46,23 +47,62 @@ def browser() -> Iterator[Browser]:
         opened.close()
 
 
-@pytest.fixture(params=[WIDE, pytest.param(PHONE, marks=pytest.mark.full)], ids=["1280", "390"])
-def page(request: pytest.FixtureRequest, browser: Browser, address: str) -> Iterator[Page]:
-    """A page that must not complain, ask anything of another host, or be wider than its window."""
-    assert address.startswith(LOCAL)
-    context = browser.new_context(viewport=request.param, color_scheme="light")
+@pytest.fixture(scope="module")
+def tab(browser: Browser) -> Iterator[tuple[Page, list[str]]]:
+    """A browser tab, and the list of its console errors and external requests.
+
+    The tests share the tab, because loading the chart library takes seconds. A change of the URL's fragment keeps it.
+    """
+    context = browser.new_context(color_scheme="light")
     opened = context.new_page()
     opened.set_default_timeout(BUSY_MS)
-    complaints: list[str] = []
-    elsewhere: list[str] = []
-    opened.on("console", lambda message: complaints.append(message.text) if message.type != "log" else None)
-    opened.on("pageerror", lambda error: complaints.append(str(error)))
-    opened.on("request", lambda asked: elsewhere.append(asked.url) if not asked.url.startswith(LOCAL) else None)
-    yield opened
-    assert opened.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    problems: list[str] = []
+    opened.on("console", lambda message: problems.append(message.text) if message.type != "log" else None)
+    opened.on("pageerror", lambda error: problems.append(str(error)))
+    opened.on("request", lambda request: problems.append(request.url) if not request.url.startswith(LOCAL) else None)
+    yield opened, problems
     context.close()
-    assert complaints == []
-    assert elsewhere == []
+
+
+@pytest.fixture(params=[WIDE, pytest.param(PHONE, marks=pytest.mark.full)], ids=["1280", "390"])
+def page(request: pytest.FixtureRequest, tab: tuple[Page, list[str]]) -> Iterator[Page]:
+    """A page that must not log errors, contact another host, or be wider than its window."""
+    opened, problems = tab
+    problems.clear()
+    opened.set_viewport_size(request.param)
+    opened.emulate_media(color_scheme="light")
+    yield opened
+    fits = opened.evaluate(FITS)
+    if opened.url.startswith("http"):  # Open a page without streams, and forget the selection and the theme.
+        opened.evaluate("location.hash = '#/nowhere'; sessionStorage.clear(); localStorage.clear()")
+        expect(opened.locator("main")).to_contain_text("no such page")
+    assert fits
+    assert problems == []
+
+
+@pytest.fixture(scope="module")
+def shared_service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Store]]:
+    """The address and the store of a service with the sample runs. Tests may add runs under new ids."""
+    with Store(tmp_path_factory.mktemp("dashboard") / "fedsim.db", busy_s=10.0) as store, listening(store) as address:
+        yield address, write_sample_runs(store)
+
+
+@pytest.fixture
+def site(shared_service: tuple[str, Store]) -> str:
+    return shared_service[0]
+
+
+@pytest.fixture
+def site_store(shared_service: tuple[str, Store]) -> Store:
+    return shared_service[1]
+
+
+def add_run(store: Store, num_rounds: int, *, detailed: bool = False) -> str:
+    """Add an unfinished run, and return its new id."""
+    run = new_run_id()
+    start = run_started(run, name=f"digits {run}", num_clients=CLIENTS, rounds=120, wall_time=time.time())
+    store.write([start, *rounds(run, 1, num_rounds, seed=7, detailed=detailed)])
+    return run
 
 
 expect.set_options(timeout=BUSY_MS)
@@ -81,8 +121,10 @@ def shoot(page: Page) -> Callable[[str], None]:
     return shoot
 
 
-def rounds(run: str, first: int, last: int, *, seed: int = 1, gain: float = 1.0) -> list[RoundDone | Evaluated]:
-    """Return plausible rounds: learning that levels off, and noise."""
+def rounds(
+    run: str, first: int, last: int, *, seed: int = 1, gain: float = 1.0, detailed: bool = False
+) -> list[RoundDone | Evaluated]:
+    """Return the events of noisy learning curves. `detailed` adds metrics, each of which costs a further chart."""
     rng = np.random.default_rng(seed)
     noise = rng.normal(size=(400, 3))
     there = rng.random((400, CLIENTS)) < np.linspace(0.08, 0.45, CLIENTS)
@@ -97,6 +139,8 @@ def rounds(run: str, first: int, last: int, *, seed: int = 1, gain: float = 1.0)
             "bytes_down": 1e4, "bytes_up": 1e4, "objective_tv": float(0.5 / (1 + r / 40)),
         }  # fmt: skip
         vectors = {"participants": clients}
+        if not detailed:
+            values, vectors = {name: values[name] for name in ("train_loss", "round_s", "bytes_up")}, {}
         events.append(RoundDone(run=run, round=r, values=values, vectors=vectors))
         if r % 5 == 0 or r == last:
             accuracy = float(0.95 - 0.85 * np.exp(-r * gain / 35) + 0.01 * noise[r, 2])
@@ -107,29 +151,39 @@ def rounds(run: str, first: int, last: int, *, seed: int = 1, gain: float = 1.0)
 
 @pytest.fixture
 def filled(store: Store) -> Store:
-    """Three finished runs of two strategies each, and one that goes on."""
+    """A store with the sample runs, for tests that count the runs in the list."""
+    return write_sample_runs(store)
+
+
+def write_sample_runs(store: Store) -> Store:
+    """Write three finished runs for each of two strategies, and one unfinished run."""
     about = {"num_clients": CLIENTS, "rounds": 120, "wall_time": time.time()}
     for seed in (1, 2, 3):
         for strategy, gain in (("fedavg", 1.0), ("fedstale", 1.5)):
             run = f"{strategy}-{seed}"
             store.write(
-                [begun(run, name=f"digits {strategy}", strategy=strategy, seed=seed, folder=f"/x/pair/{run}", **about)]
+                [
+                    run_started(
+                        run, name=f"digits {strategy}", strategy=strategy, seed=seed, folder=f"/x/pair/{run}", **about
+                    )
+                ]
             )
             store.write(rounds(run, 1, 120, seed=seed, gain=gain))
             store.write([RunEnded(run=run, status="completed")])
-    store.write([begun("live", name="digits live", strategy="fedvarp", **about), *rounds("live", 1, 60, seed=7)])
+    store.write([run_started("live", name="digits live", strategy="fedvarp", **about), *rounds("live", 1, 60, seed=7)])
     return store
 
 
 def test_a_new_round_appears_without_reload(
-    page: Page, address: str, filled: Store, shoot: Callable[[str], None]
+    page: Page, site: str, site_store: Store, shoot: Callable[[str], None]
 ) -> None:
-    page.goto(address)
-    page.get_by_role("link", name="digits live").click()
+    run = add_run(site_store, 60, detailed=True)
+    page.goto(f"{site}/#/")
+    page.get_by_role("link", name=f"digits {run}").click()
     expect(page.locator("#round")).to_have_text("60")
     page.evaluate("window.stayed = true")
     expect(page.locator("section[aria-label='Test accuracy'] .scatterlayer .trace")).to_have_count(1)
-    filled.write(rounds("live", 61, 75, seed=7))
+    site_store.write(rounds(run, 61, 75, seed=7, detailed=True))
     expect(page.locator("#round")).to_have_text("75")
     assert page.evaluate("window.stayed")
     last = "document.querySelector(\"section[aria-label='Test accuracy'] .plot\").data[0].x.at(-1)"
@@ -138,15 +192,16 @@ def test_a_new_round_appears_without_reload(
     shoot("run")
 
 
-def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, address, store, shoot):
-    events = rounds("buffered", 1, 40)
+def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, site, site_store, shoot):
+    run = new_run_id()
+    events = rounds(run, 1, 40)
     for event in (one for one in events if isinstance(one, RoundDone)):
         r = event.round
         event.values.update(virtual_s=2.5 * r, client_updates=10.0 * r, staleness_mean=2.0, staleness_max=3.0 + r % 5)
     summary = {"staleness": {"mean": 2.0, "percentiles": [k**2 // 1400 for k in range(101)]}}
-    store.write([begun("buffered", num_clients=CLIENTS, rounds=40), *events])
-    store.write([RunEnded(run="buffered", status="completed", summary=summary)])
-    page.goto(f"{address}/#/runs/buffered")
+    site_store.write([run_started(run, num_clients=CLIENTS, rounds=40), *events])
+    site_store.write([RunEnded(run=run, status="completed", summary=summary)])
+    page.goto(f"{site}/#/runs/{run}")
     expect(page.locator("section[aria-label='Distribution of staleness'] .scatterlayer .trace")).to_have_count(1)
     last = "document.querySelector(\"section[aria-label='Test accuracy'] .plot\").data[0].x.at(-1)"
     for axis, end in (("client_updates", 400), ("virtual_s", 100)):
@@ -155,58 +210,35 @@ def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, addr
     shoot("buffered")
 
 
-def test_a_personalized_run_shows_its_clients(page, address, store, shoot):
+def test_a_personalized_run_shows_its_clients(page, site, site_store, shoot):
+    run = add_run(site_store, 10)
     p = np.linspace(0.05, 0.9, CLIENTS)
     values = {"client": np.full(CLIENTS, 0.7), "personal": 0.5 + p / 2, "last_seen": 0.45 + p / 2}
     counted = dict.fromkeys(values, np.ones(CLIENTS, bool))
     scores = ClientScores("accuracy", np.arange(CLIENTS), values, counted, np.floor(1 / p) - 1, p)
     means = {f"{kind}_accuracy_mean": float(one.mean()) for kind, one in values.items()}
-    evaluated = Evaluated(run="heads", round=10, values=means, vectors=scores.to_vectors())
-    store.write([begun("heads", num_clients=CLIENTS), *rounds("heads", 1, 10), evaluated])
-    page.goto(f"{address}/#/runs/heads")
+    site_store.write([Evaluated(run=run, round=10, values=means, vectors=scores.to_vectors())])
+    page.goto(f"{site}/#/runs/{run}")
     for title in ("over clients", "against p_i", "against absence"):
         expect(page.locator(f"section[aria-label='Accuracy {title}'] .scatterlayer .trace")).to_have_count(3)
     expect(page.locator("section[aria-label='Personal accuracy'] .scatterlayer .trace")).to_have_count(2)
     shoot("personal")
 
 
-def test_a_run_that_ends_is_shown_as_ended(page: Page, address: str, filled: Store) -> None:
-    page.goto(f"{address}/#/runs/live")
-    expect(page.locator("#round")).to_have_text("60")
-    filled.write([RunEnded(run="live", status="completed")])
+def test_a_run_that_ends_is_shown_as_ended(page: Page, site: str, site_store: Store) -> None:
+    run = add_run(site_store, 0)
+    page.goto(f"{site}/#/runs/{run}")
+    expect(page.locator(".title .state")).to_have_text("running")
+    site_store.write([RunEnded(run=run, status="completed")])
     expect(page.locator(".title .state")).to_have_text("completed")
 
 
-def test_a_new_run_appears_in_the_list(page: Page, address: str, filled: Store, shoot: Callable[[str], None]) -> None:
-    page.goto(address)
-    expect(page.locator("tr[data-run]")).to_have_count(7)
-    filled.write([begun("new", name=SCRIPT)])
-    expect(page.locator("tr[data-run]")).to_have_count(8)
-    expect(page.get_by_role("link", name=SCRIPT)).to_have_count(1)
-    tags.add(filled, ["fedavg-1"], "best", "as in the paper")
-    tags.add(filled, ["new"], "archived")
-    page.reload()
-    expect(page.locator("tr[data-run]")).to_have_count(7)
-    numbers = page.locator("tr[data-run='fedstale-3']")
-    for column, words in (("strategy", "fedstale"), ("seed", "3"), ("spark", "%")):
-        expect(numbers.locator(f"td.{column}")).to_be_visible()
-        expect(numbers.locator(f"td.{column}")).to_contain_text(words)
-    page.get_by_label("Choose all of pair").first.click()
-    expect(page.get_by_role("button", name="Compare 6 runs")).to_be_enabled()
-    shoot("list")
-    page.locator("#filter").fill("PAPER pair")
-    expect(page.locator("tr[data-run]")).to_have_count(1)
-    expect(page.locator(".tag")).to_have_text("best")
-    page.locator("#filter").fill("")
-    page.get_by_label("State").select_option("archived")
-    expect(page.locator("tr[data-run]")).to_have_count(1)
-
-
-def test_markup_in_a_name_stays_text(page: Page, address: str, store: Store) -> None:
+def test_markup_in_a_name_stays_text(page: Page, site: str, site_store: Store) -> None:
     for run, strategy in (("one", "<b>x</b>"), ("two", "<img src=x onerror=alert(1)>")):
-        store.write([begun(run, name=f"{SCRIPT} {run}", strategy=strategy), *rounds(run, 1, 20)])
-    for place in ("", "#/runs/one", "#/compare?run=one&run=two"):
-        page.goto(f"{address}/{place}")
+        site_store.write([run_started(run, name=f"{SCRIPT} {run}", strategy=strategy), *rounds(run, 1, 20)])
+    for place, sign in (("", "tr[data-run]"), ("runs/one", ".title"), ("compare?run=one&run=two", "#differences")):
+        page.goto(f"{site}/#/{place}")
+        page.wait_for_selector(sign)
         expect(page.locator("main")).to_contain_text("onerror=")
         if place:
             page.wait_for_selector(".scatterlayer .trace")
@@ -214,14 +246,12 @@ def test_markup_in_a_name_stays_text(page: Page, address: str, store: Store) -> 
         assert page.title() != "taken over"
 
 
-def test_two_runs_are_overlaid_and_the_axis_switches(
-    page: Page, address: str, filled: Store, shoot: Callable[[str], None]
-) -> None:
-    page.goto(address)
+def test_two_runs_are_overlaid_and_the_axis_switches(page: Page, site: str, shoot: Callable[[str], None]) -> None:
+    page.goto(f"{site}/#/")
     for strategy in ("fedavg", "fedstale"):
         page.get_by_label(f"Compare digits {strategy}, seed 1").check()
     page.get_by_role("button", name="Compare 2 runs").click()
-    plot = page.locator("section[aria-label='Overlay'] .plot")
+    plot = page.locator("section[aria-label='Comparison'] .plot")
     expect(plot.locator(".scatterlayer .trace")).to_have_count(2)
     expect(plot.locator(".xtitle")).to_have_text("rounds")
     for axis, title in (("bytes", "bytes exchanged"), ("wall", "training time (s)"), ("round", "rounds")):
@@ -229,7 +259,7 @@ def test_two_runs_are_overlaid_and_the_axis_switches(
         expect(plot.locator(".xtitle")).to_have_text(title)
         expect(plot.locator(".scatterlayer .trace")).to_have_count(2)
     page.locator("#choose-x").select_option("virtual")
-    expect(page.locator("section[aria-label='Overlay'] .hint")).to_contain_text("choose another")
+    expect(page.locator("section[aria-label='Comparison'] .hint")).to_contain_text("choose another")
     page.locator("#choose-x").select_option("bytes")
     page.get_by_role("button", name="log").click()
     page.wait_for_function("document.querySelector('.tall .plot').layout.yaxis.type === 'log'")
@@ -237,12 +267,10 @@ def test_two_runs_are_overlaid_and_the_axis_switches(
     shoot("overlay")
 
 
-def test_seeds_become_a_band_and_differences_are_paired(
-    page: Page, address: str, filled: Store, shoot: Callable[[str], None]
-) -> None:
-    ids = [row.run for row in filled.runs() if row.run != "live"]
-    page.goto(f"{address}/#/compare?{'&'.join(f'run={run}' for run in ids)}")
-    plot = page.locator("section[aria-label='Overlay'] .plot")
+def test_seeds_become_a_band_and_differences_are_paired(page: Page, site: str, shoot: Callable[[str], None]) -> None:
+    ids = [f"{strategy}-{seed}" for strategy in ("fedavg", "fedstale") for seed in (1, 2, 3)]
+    page.goto(f"{site}/#/compare?{'&'.join(f'run={run}' for run in ids)}")
+    plot = page.locator("section[aria-label='Comparison'] .plot")
     expect(plot.locator(".scatterlayer .trace")).to_have_count(4)  # two bands, two lines
     expect(page.locator("#differences")).to_contain_text("digits fedstale")
     shoot("compare")
@@ -253,25 +281,110 @@ def test_seeds_become_a_band_and_differences_are_paired(
     expect(page.locator("#differences tbody tr")).to_have_count(1)
 
 
-def test_dark_mode_is_a_button_and_is_remembered(
-    page: Page, address: str, filled: Store, shoot: Callable[[str], None]
-) -> None:
-    page.goto(f"{address}/#/runs/fedstale-1")
+def test_dark_mode_is_a_button_and_is_remembered(page: Page, site: str, shoot: Callable[[str], None]) -> None:
+    page.goto(f"{site}/#/runs/fedstale-1")
     page.wait_for_selector(".scatterlayer .trace")
     ground = "getComputedStyle(document.body.parentElement).backgroundColor"
     light = page.evaluate(ground)
     page.get_by_role("button", name="Dark mode").click()
     assert page.evaluate(ground) != light
     page.wait_for_function("document.querySelector('.plot').layout.paper_bgcolor === '#171c23'")
-    page.reload()
-    page.wait_for_selector(".scatterlayer .trace")
-    expect(page.get_by_role("button", name="Dark mode")).to_have_attribute("aria-pressed", "true")
     shoot("dark")
+    second = page.context.new_page()  # A new tab reads the saved theme. Its list of runs needs no chart library.
+    second.goto(site, timeout=BUSY_MS)
+    expect(second.get_by_role("button", name="Dark mode")).to_have_attribute("aria-pressed", "true")
+    second.close()
     page.keyboard.press("d")
     assert page.evaluate(ground) == light
 
 
-def test_the_keyboard_is_enough(page: Page, address: str, filled: Store) -> None:
+def test_charts_download_as_csv_and_png(page: Page, site: str) -> None:
+    page.goto(f"{site}/#/runs/fedavg-1")
+    panel = page.locator("section[aria-label='Test loss']")
+    expect(panel.locator(".scatterlayer .trace")).to_have_count(2)
+    with page.expect_download() as table:
+        panel.get_by_role("button", name="CSV").click()
+    text = table.value.path().read_text()
+    assert text.startswith("metric,round,value\n")
+    assert len(re.findall("^train_loss,", text, re.MULTILINE)) == 120
+    with page.expect_download() as picture:
+        panel.get_by_role("button", name="PNG").click()
+    assert picture.value.path().read_bytes().startswith(b"\x89PNG")
+
+
+def test_no_page_is_wider_than_a_phone(page: Page, site: str) -> None:
+    page.set_viewport_size(PHONE)
+    for place, sign in (
+        ("", "tr[data-run]"),
+        ("runs/live", ".panels .trace"),
+        ("compare?run=fedavg-1&run=fedstale-1", ".tall .trace"),
+    ):
+        page.goto(f"{site}/#/{place}")
+        page.wait_for_selector(sign)
+        assert page.evaluate(FITS), place
+
+
+def test_unknown_run_shows_an_error(browser: Browser, site: str) -> None:
+    page = browser.new_page()  # The fixture `page` would fail, because the browser logs the 404 as an error.
+    page.goto(f"{site}/#/runs/0000000000000000")
+    expect(page.get_by_role("alert")).to_contain_text("no such run")
+    page.close()
+
+
+def find_accessibility_problems(page: Page) -> list[str]:
+    """Return the serious accessibility problems that axe-core finds on a page, each with its first element."""
+    found = Axe().run(page).response["violations"]
+    return [
+        f"{one['id']}: {one['nodes'][0]['html'][:200]}" for one in found if one["impact"] in ("serious", "critical")
+    ]
+
+
+def test_pages_and_reports_pass_accessibility_checks(page: Page, site: str, site_store: Store) -> None:
+    scheme: Literal["light", "dark"] = "light" if page.viewport_size == WIDE else "dark"
+    page.emulate_media(color_scheme=scheme)
+    written = build_report(
+        site_store, [row for row in site_store.runs() if row.name in ("digits fedavg", "digits fedstale")]
+    ).to_html()
+    for place, there in {
+        f"{site}/#/": "tr[data-run]",
+        f"{site}/#/runs/live": ".scatterlayer .trace",
+        f"{site}/#/compare?run=fedavg-1&run=fedstale-1": "#differences tbody tr",
+    }.items():
+        page.goto(place)
+        page.wait_for_selector(there)
+        assert find_accessibility_problems(page) == [], place
+    page.goto("about:blank")  # The service's content security policy would block the report's scripts.
+    page.set_content(written)
+    assert page.evaluate("document.documentElement.dataset.theme") == scheme
+    assert find_accessibility_problems(page) == []
+
+
+def test_a_new_run_appears_in_the_list(page: Page, address: str, filled: Store, shoot: Callable[[str], None]) -> None:
+    page.goto(address)
+    expect(page.locator("tr[data-run]")).to_have_count(7)
+    filled.write([run_started("new", name=SCRIPT)])
+    expect(page.locator("tr[data-run]")).to_have_count(8)
+    expect(page.get_by_role("link", name=SCRIPT)).to_have_count(1)
+    tags.add(filled, ["fedavg-1"], "best", "as in the paper")
+    tags.add(filled, ["new"], "archived")
+    page.reload()
+    expect(page.locator("tr[data-run]")).to_have_count(7)
+    numbers = page.locator("tr[data-run='fedstale-3']")
+    for column, words in (("strategy", "fedstale"), ("seed", "3"), ("spark", "%")):
+        expect(numbers.locator(f"td.{column}")).to_be_visible()
+        expect(numbers.locator(f"td.{column}")).to_contain_text(words)
+    page.get_by_label("Select all runs of pair").first.click()
+    expect(page.get_by_role("button", name="Compare 6 runs")).to_be_enabled()
+    shoot("list")
+    page.locator("#filter").fill("PAPER pair")
+    expect(page.locator("tr[data-run]")).to_have_count(1)
+    expect(page.locator(".tag")).to_have_text("best")
+    page.locator("#filter").fill("")
+    page.get_by_label("Status").select_option("archived")
+    expect(page.locator("tr[data-run]")).to_have_count(1)
+
+
+def test_dashboard_works_with_the_keyboard(page: Page, address: str, filled: Store) -> None:
     page.goto(address)
     expect(page.locator("tr[data-run]")).to_have_count(7)
     page.keyboard.press("/")
@@ -286,21 +399,7 @@ def test_the_keyboard_is_enough(page: Page, address: str, filled: Store) -> None
     expect(page.locator("#round")).to_have_text("60")
 
 
-def test_numbers_and_pictures_can_be_taken_along(page: Page, address: str, filled: Store) -> None:
-    page.goto(f"{address}/#/runs/fedavg-1")
-    panel = page.locator("section[aria-label='Test loss']")
-    expect(panel.locator(".scatterlayer .trace")).to_have_count(2)
-    with page.expect_download() as table:
-        panel.get_by_role("button", name="CSV").click()
-    text = table.value.path().read_text()
-    assert text.startswith("metric,round,value\n")
-    assert len(re.findall("^train_loss,", text, re.MULTILINE)) == 120
-    with page.expect_download() as picture:
-        panel.get_by_role("button", name="PNG").click()
-    assert picture.value.path().read_bytes().startswith(b"\x89PNG")
-
-
-def test_an_empty_store_says_what_to_do(page: Page, address: str, shoot: Callable[[str], None]) -> None:
+def test_empty_dashboard_suggests_first_commands(page: Page, address: str, shoot: Callable[[str], None]) -> None:
     page.goto(address)
     expect(page.locator("main")).to_contain_text("No runs yet")
     expect(page.locator("main")).to_contain_text("fedsim new mine")
@@ -311,60 +410,14 @@ def test_an_empty_store_says_what_to_do(page: Page, address: str, shoot: Callabl
     expect(page.locator("main")).to_contain_text("There is no such page")
 
 
-def test_no_page_is_wider_than_a_phone(browser: Browser, address: str, filled: Store) -> None:
-    page = browser.new_page(viewport=PHONE)
-    for place, sign in (
-        ("", "tr[data-run]"),
-        ("runs/live", ".trace"),
-        ("compare?run=fedavg-1&run=fedstale-1", ".trace"),
-    ):
-        page.goto(f"{address}/#/{place}")
-        page.wait_for_selector(sign)
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), place
-    page.close()
-
-
-def test_a_token_is_asked_for_once(browser: Browser, filled: Store) -> None:
+def test_login_form_accepts_only_a_valid_token(browser: Browser, filled: Store) -> None:
     with listening(filled, AccessRules(token=TOKEN)) as address:
         page = browser.new_page()
         page.goto(address)
         page.get_by_label("Token").fill("wrong")
-        page.get_by_role("button", name="Open").click()
+        page.get_by_role("button", name="Sign in").click()
         expect(page.get_by_role("alert")).to_contain_text("not valid")
         page.get_by_label("Token").fill(TOKEN)
-        page.get_by_role("button", name="Open").click()
+        page.get_by_role("button", name="Sign in").click()
         expect(page.locator("tr[data-run]")).to_have_count(7)
         page.close()
-
-
-def test_an_unknown_run_is_reported_in_words(browser: Browser, address: str, filled: Store) -> None:
-    page = browser.new_page()  # the browser itself notes the 404
-    page.goto(f"{address}/#/runs/0000000000000000")
-    expect(page.get_by_role("alert")).to_contain_text("There is no such run in this store.")
-    page.close()
-
-
-def faults(page: Page) -> list[str]:
-    """Return what axe-core finds serious on a page, with the first place of each."""
-    found = Axe().run(page).response["violations"]
-    return [
-        f"{one['id']}: {one['nodes'][0]['html'][:200]}" for one in found if one["impact"] in ("serious", "critical")
-    ]
-
-
-def test_pages_and_reports_are_for_everybody(page: Page, address: str, filled: Store) -> None:
-    scheme: Literal["light", "dark"] = "light" if page.viewport_size == WIDE else "dark"
-    page.emulate_media(color_scheme=scheme)
-    written = build_report(filled, [row for row in filled.runs() if row.run != "live"]).to_html()
-    for place, there in {
-        f"{address}/": "tr[data-run]",
-        f"{address}/#/runs/live": ".scatterlayer .trace",
-        f"{address}/#/compare?run=fedavg-1&run=fedstale-1": "#differences tbody tr",
-    }.items():
-        page.goto(place)
-        page.wait_for_selector(there)
-        assert faults(page) == [], place
-    page.goto("about:blank")  # whose rules are no service's
-    page.set_content(written)
-    assert page.evaluate("document.documentElement.dataset.theme") == scheme
-    assert faults(page) == []

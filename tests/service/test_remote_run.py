@@ -13,7 +13,7 @@ from tests.service.conftest import TOKEN, AccessRules, listening
 
 
 @pytest.mark.slow
-def test_a_run_arrives_whole(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_run_is_stored_completely(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LAB", TOKEN)
     with listening(store, AccessRules(token=TOKEN)) as address:
         scenario = from_dict(

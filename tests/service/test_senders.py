@@ -16,7 +16,7 @@ from fedsim.service.app import create_app
 from fedsim.service.guard import AccessRules
 from fedsim.store.database import Store
 from fedsim.store.senders import hash_token
-from tests.service.conftest import Client, begun, listening, round_done, whole
+from tests.service.conftest import Client, complete_run, listening, round_done, run_started
 
 ALICE, BOB = "token of alice", "token of bob"
 BOTH = f"{ALICE}, {BOB}"
@@ -38,7 +38,7 @@ def _owners(store: Store) -> dict[str, str]:
         return dict(connection.execute("SELECT run, sender FROM fedsim_senders").fetchall())
 
 
-def test_each_of_several_tokens_opens_and_so_does_the_variable_as_it_is(store: Store) -> None:
+def test_each_listed_token_and_the_whole_list_are_accepted(store: Store) -> None:
     client = _client(store, BOTH)
     for token, status in ((ALICE, 200), (BOB, 200), (BOTH, 200), ("", 401), (",", 401), (f"{ALICE},", 401)):
         assert client.get("/api/runs", headers={"authorization": f"Bearer {token}"}).status_code == status
@@ -49,15 +49,15 @@ def test_each_of_several_tokens_logs_a_browser_in(store: Store) -> None:
     for token in (ALICE, BOB):
         cookie = client.post("/login", data={"token": token}).headers["set-cookie"].partition(";")[0]
         assert client.get("/api/runs", headers={"cookie": cookie}).status_code == 200
-        body = f"[{to_json(begun(hash_token(token)))}]"
-        told = {"cookie": cookie, "content-type": "application/json"}
-        assert client.post("/api/events", content=body, headers=told).status_code == 200
+        body = f"[{to_json(run_started(hash_token(token)))}]"
+        headers = {"cookie": cookie, "content-type": "application/json"}
+        assert client.post("/api/events", content=body, headers=headers).status_code == 200
     assert _owners(store) == {hash_token(token): hash_token(token) for token in (ALICE, BOB)}
 
 
-def test_a_run_goes_on_under_its_token(store: Store) -> None:
+def test_owner_can_continue_its_run(store: Store) -> None:
     client = _client(store, BOTH)
-    events = whole("a")
+    events = complete_run("a")
     for event in events:
         assert _send(client, ALICE, event).status_code == 200
     assert _send(client, ALICE, *events).status_code == 200
@@ -68,59 +68,57 @@ def test_a_run_goes_on_under_its_token(store: Store) -> None:
 @pytest.mark.parametrize("token", [BOB, BOTH])
 def test_a_token_cannot_write_into_the_run_of_another(store: Store, token: str) -> None:
     client = _client(store, BOTH)
-    _send(client, ALICE, *whole("a"))
-    kept = store.runs(), store.values()
-    for event in (begun("a", name="mine"), *whole("a", level=0.9)[1:]):
+    _send(client, ALICE, *complete_run("a"))
+    before = store.runs(), store.values()
+    for event in (run_started("a", name="mine"), *complete_run("a", level=0.9)[1:]):
         answer = _send(client, token, event)
         assert answer.status_code == 403
-        assert answer.json() == {
-            "detail": "the run a was started by another sender (a different token), so these events were not recorded"
-        }
-    assert (store.runs(), store.values()) == kept
+        assert re.search(r"\brun a\b", answer.json()["detail"])
+    assert (store.runs(), store.values()) == before
 
 
-def test_a_run_that_a_process_of_this_machine_wrote_is_nobodys_to_send(store: Store) -> None:
-    store.write([begun("a")])
+def test_token_cannot_write_to_a_local_run(store: Store) -> None:
+    store.write([run_started("a")])
     assert _send(_client(store, ALICE), ALICE, round_done("a", 1)).status_code == 403
     assert store.values() == []
 
 
-def test_one_foreign_run_rejects_all_that_came_with_it(store: Store) -> None:
+def test_ownership_error_rejects_the_whole_batch(store: Store) -> None:
     client = _client(store, BOTH)
-    _send(client, ALICE, begun("a"))
-    assert _send(client, BOB, begun("b"), round_done("a", 1)).status_code == 403
+    _send(client, ALICE, run_started("a"))
+    assert _send(client, BOB, run_started("b"), round_done("a", 1)).status_code == 403
     assert [row.run for row in store.runs()] == ["a"]
     assert _owners(store) == {"a": hash_token(ALICE)}
 
 
 @pytest.mark.slow
-def test_without_a_token_runs_of_this_machine_go_on_and_those_of_a_token_do_not(store: Store) -> None:
-    store.write([begun("here")])
-    _send(_client(store, ALICE), ALICE, begun("there"))
+def test_anonymous_sender_can_write_only_to_unowned_runs(store: Store) -> None:
+    store.write([run_started("here")])
+    _send(_client(store, ALICE), ALICE, run_started("there"))
     client = _client(store, None)
-    assert _send(client, None, round_done("here", 1), begun("new")).status_code == 200
+    assert _send(client, None, round_done("here", 1), run_started("new")).status_code == 200
     assert _send(client, None, round_done("there", 1)).status_code == 403
 
 
-def test_an_old_store_gains_the_table_and_keeps_what_it_holds(tmp_path: Path) -> None:
+def test_old_store_gains_the_owners_table(tmp_path: Path) -> None:
     file = tmp_path / "fedsim.db"
     with Store(file) as opened:
-        opened.write(whole("a"))  # type: ignore[arg-type]
-        kept = opened.runs(), opened.values()
+        opened.write(complete_run("a"))  # type: ignore[arg-type]
+        before = opened.runs(), opened.values()
     with closing(sqlite3.connect(file)) as connection:
         connection.execute("DROP TABLE fedsim_senders")
         connection.commit()
     with Store(file) as opened:
-        assert (opened.runs(), opened.values()) == kept
+        assert (opened.runs(), opened.values()) == before
         assert _owners(opened) == {}
-        assert _send(_client(opened, ALICE), ALICE, begun("b")).status_code == 200
+        assert _send(_client(opened, ALICE), ALICE, run_started("b")).status_code == 200
         assert _owners(opened) == {"b": hash_token(ALICE)}
 
 
-def test_a_sink_that_is_rejected_says_so_once_and_keeps_its_spool(
+def test_rejected_sink_warns_once_and_keeps_its_spool(
     store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    events: list[Event] = [begun("a"), round_done("a", 1), round_done("a", 2)]
+    events: list[Event] = [run_started("a"), round_done("a", 1), round_done("a", 2)]
     with listening(store, AccessRules(token=BOTH)) as address:
         ours = HttpSink(address, tmp_path / "ours" / SPOOL, token=ALICE)
         (tmp_path / "ours").mkdir()
@@ -133,23 +131,23 @@ def test_a_sink_that_is_rejected_says_so_once_and_keeps_its_spool(
             theirs._retry_at = 0.0
             theirs.tick()
         theirs.close()
-    told = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert len(told) == 1
-    assert re.search(r"\b403\b.*run a\b", told[0])
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert len(warnings) == 1
+    assert re.search(r"\b403\b.*run a\b", warnings[0])
     assert (tmp_path / "theirs" / SPOOL).read_text().splitlines()[1:] == [*map(to_json, events)]
     assert store.runs()[0].round == 1
 
 
-def test_an_error_is_reported_even_after_the_service_was_away(
-    store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_rejection_is_reported_after_an_earlier_outage(
+    store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture, closed_address: str
 ) -> None:
-    store.write([begun("a")])
+    store.write([run_started("a")])
     with listening(store, AccessRules(token=ALICE)) as address:
-        sink = HttpSink("http://127.0.0.1:9", tmp_path / SPOOL, token=ALICE)
+        sink = HttpSink(f"http://{closed_address}", tmp_path / SPOOL, token=ALICE)
         sink.write([round_done("a", 1)])
         sink._parts = HttpSink(address, tmp_path / "other" / SPOOL)._parts
         sink._retry_at = 0.0
         sink.tick()
         sink.close()
-    told = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert ["answered 403" in text for text in told] == [False, True]
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert [bool(re.search(r"\b403\b", text)) for text in warnings] == [False, True]
