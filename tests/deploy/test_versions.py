@@ -35,7 +35,7 @@ TESTS_FOR_THE_LOWEST_VERSIONS = [
     "tests/metrics/test_tensorboard.py",
     "tests/cli/test_main.py",
     "tests/service/test_api.py",
-    "tests/service/test_exposition.py",
+    "tests/service/test_prometheus.py",
     "tests/task/test_metrics.py",
 ]
 
