@@ -175,7 +175,7 @@ class Metric:
                 object.__setattr__(self, name, value)
 
     @property
-    def label(self) -> str:
+    def words(self) -> str:
         """The metric's name as shown in the terminal, reports, the dashboard and figures."""
         if self.title:
             return self.title

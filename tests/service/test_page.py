@@ -66,7 +66,10 @@ def tab(browser: Browser) -> Iterator[tuple[Page, list[str]]]:
 
 @pytest.fixture(params=[WIDE, pytest.param(PHONE, marks=pytest.mark.full)], ids=["1280", "390"])
 def page(request: pytest.FixtureRequest, tab: tuple[Page, list[str]]) -> Iterator[Page]:
-    """A page that must not log errors, contact another host, or be wider than its window."""
+    """A page that must not log errors, contact another host, or be wider than its window.
+
+    A test must request `address` before `page`, so that the page is left before the service stops.
+    """
     opened, problems = tab
     problems.clear()
     opened.set_viewport_size(request.param)
@@ -359,7 +362,7 @@ def test_pages_and_reports_pass_accessibility_checks(page: Page, site: str, site
     assert find_accessibility_problems(page) == []
 
 
-def test_a_new_run_appears_in_the_list(page: Page, address: str, filled: Store, shoot: Callable[[str], None]) -> None:
+def test_a_new_run_appears_in_the_list(address: str, page: Page, filled: Store, shoot: Callable[[str], None]) -> None:
     page.goto(address)
     expect(page.locator("tr[data-run]")).to_have_count(7)
     filled.write([run_started("new", name=SCRIPT)])
@@ -384,7 +387,7 @@ def test_a_new_run_appears_in_the_list(page: Page, address: str, filled: Store, 
     expect(page.locator("tr[data-run]")).to_have_count(1)
 
 
-def test_dashboard_works_with_the_keyboard(page: Page, address: str, filled: Store) -> None:
+def test_dashboard_works_with_the_keyboard(address: str, page: Page, filled: Store) -> None:
     page.goto(address)
     expect(page.locator("tr[data-run]")).to_have_count(7)
     page.keyboard.press("/")
@@ -399,7 +402,7 @@ def test_dashboard_works_with_the_keyboard(page: Page, address: str, filled: Sto
     expect(page.locator("#round")).to_have_text("60")
 
 
-def test_empty_dashboard_suggests_first_commands(page: Page, address: str, shoot: Callable[[str], None]) -> None:
+def test_empty_dashboard_suggests_first_commands(address: str, page: Page, shoot: Callable[[str], None]) -> None:
     page.goto(address)
     expect(page.locator("main")).to_contain_text("No runs yet")
     expect(page.locator("main")).to_contain_text("fedsim new mine")
