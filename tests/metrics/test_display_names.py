@@ -62,7 +62,7 @@ def test_dashboard_uses_display_names() -> None:
 def test_dashboard_panels_define_no_titles() -> None:
     found = re.search(r"const PANELS = \[\n(.*?)\n\];", PANELS.read_text(encoding="utf-8"), re.DOTALL)
     assert found is not None
-    first = re.findall(r'(?:metrics: \[|family: |\.\.\.of(?:Clients|Personal)\()"([a-z0-9_]+)"', found[1])
+    first = re.findall(r'(?:metrics: \[|family: |\.\.\.\w+ModelPanel\()"([a-z0-9_]+)"', found[1])
     assert len(first) == len(found[1].splitlines())
     assert {*first} - {"accuracy"} <= METRICS.keys()  # "accuracy" is the task metric of the per-client panels
     assert "title" not in found[1]

@@ -76,7 +76,9 @@ def page(request: pytest.FixtureRequest, tab: tuple[Page, list[str]]) -> Iterato
     opened.emulate_media(color_scheme="light")
     yield opened
     fits = opened.evaluate(FITS)
-    if opened.url.startswith("http"):  # Open a page without streams, and forget the selection and the theme.
+    if "address" in request.fixturenames:  # This test's own service is about to stop.
+        opened.goto("about:blank")
+    elif opened.url.startswith("http"):  # Open a page without streams, and forget the selection and the theme.
         opened.evaluate("location.hash = '#/nowhere'; sessionStorage.clear(); localStorage.clear()")
         expect(opened.locator("main")).to_contain_text("no such page")
     assert fits
