@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,11 +18,13 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.outage import Outage
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
+from fedsim.plugins.reference import resolve_reference
 from fedsim.strategies import catalogue
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
 from fedsim.study.checking import check, describe_check
+from tests.strategies.cases import mark_full_except
 
 CODE = '''
 import itertools
@@ -64,7 +64,7 @@ class Fading(Rule):
 
 @dataclass(frozen=True, kw_only=True)
 class Mutates(Fading):
-    """Counts in the state it is given."""
+    """Modifies its state in place."""
 
     def start(self, params, population):
         return {"rounds": np.zeros(1), "weights": population.weights}
@@ -78,8 +78,8 @@ class Mutates(Fading):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Repliers(Fading):
-    """Divides by how many are asked, in the coefficients."""
+class DividesInAsk(Fading):
+    """Divides its coefficients by the number of selected clients."""
 
     def ask(self, state, cohort):
         return {"update": LinearSum(np.full(len(cohort), 1 / max(1, len(cohort))))}
@@ -104,7 +104,7 @@ class Grows(Fading):
 
 @dataclass(frozen=True, kw_only=True)
 class Draws(Fading):
-    """Adds noise that nobody seeded."""
+    """Adds a different offset in every call."""
 
     def step(self, state, cohort, sums):
         return state, sums["update"] + next(COUNT) * 1e-3
@@ -112,15 +112,15 @@ class Draws(Fading):
 
 @dataclass(frozen=True, kw_only=True)
 class Squares(Fading):
-    """Says that it is linear, and squares."""
+    """Claims to be linear, but squares the update."""
 
     def step(self, state, cohort, sums):
         return state, np.sign(sums["update"]) * sums["update"] ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
-class Claims(Fading):
-    """Says that it is unbiased, and averages over who came."""
+class ClaimsUnbiased(Fading):
+    """Claims to be unbiased, but averages over the participants."""
 
     def unbiased(self):
         return True
@@ -128,7 +128,7 @@ class Claims(Fading):
 
 @dataclass(frozen=True, kw_only=True)
 class Nan(Fading):
-    """Divides by nobody."""
+    """Divides by zero in an empty round."""
 
     def step(self, state, cohort, sums):
         with np.errstate(invalid="ignore"):
@@ -136,7 +136,7 @@ class Nan(Fading):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Looks(Fading):
+class DecaysToZero(Fading):
     """Decays towards zero, by the parameters that it began with."""
 
     def start(self, params, population):
@@ -150,37 +150,22 @@ class Looks(Fading):
 
 
 @dataclass(frozen=True, kw_only=True)
-class First(Fading):
-    """Favours client 0."""
+class FavorsFirst(Fading):
+    """Gives client 0 twice the weight."""
 
     def ask(self, state, cohort):
         return {"update": LinearSum(state.weights[cohort.clients] * (1.0 + (cohort.clients == 0)))}
 
 
-class AddsControls(Scaffold):
-    """The server adds c_i in place of its change."""
-
-    def ask(self, state, cohort):
-        return {"gain": LinearSum(state.population.weights[cohort.clients], of="control")}
-
-
-class DividesByCohort(Scaffold):
-    """The server divides by |S|, and not by N."""
-
-    def step(self, state, cohort, sums, update):
-        share = len(state.population.weights) / max(1, len(cohort))
-        return super().step(state, cohort, {"gain": share * sums["gain"]}, update)
-
-
 class NeverApplied(Scaffold):
-    """Controls are kept, and no gradient ever meets them."""
+    """Stores control variates, but never adds them to a gradient."""
 
     def begin(self, lane):
         return Given()
 
 
-class Neighbours(Scaffold):
-    """Lets clients of a lane see each other."""
+class CouplesClients(Scaffold):
+    """Makes each client's gradient shift depend on the other clients in its batch."""
 
     def begin(self, lane):
         shift = lane.shared["c"] - lane.own["control"]
@@ -188,57 +173,37 @@ class Neighbours(Scaffold):
 
 
 @dataclass(frozen=True, kw_only=True)
-class A(FedAvg):
-    """FedAvg."""
-
-    def corrected_by(self):
-        return AddsControls()
-
-
-@dataclass(frozen=True, kw_only=True)
-class D(FedAvg):
-    """FedAvg."""
-
-    def corrected_by(self):
-        return DividesByCohort()
-
-
-@dataclass(frozen=True, kw_only=True)
-class N(FedAvg):
-    """FedAvg."""
-
+class Uncorrected(FedAvg):
     def corrected_by(self):
         return NeverApplied()
 
 
 @dataclass(frozen=True, kw_only=True)
-class B(FedAvg):
-    """FedAvg."""
-
+class Coupled(FedAvg):
     def corrected_by(self):
-        return Neighbours()
+        return CouplesClients()
 
 
-class Coins:
-    """Everybody throws a coin."""
+class Independent:
+    """Each client takes part independently."""
 
-    def __init__(self, world, p: float = 0.5, told: float = 0.5):
-        self.world, self.p, self.told = world, p, told
+    def __init__(self, world, p: float = 0.5, reported: float = 0.5):
+        self.world, self.p, self.reported = world, p, reported
 
     def cohort(self, round):
         return np.flatnonzero(np.random.default_rng([self.world.seed, round]).random(self.world.num_clients) < self.p)
 
     @property
     def probabilities(self):
-        return np.full(self.world.num_clients, self.told)
+        return np.full(self.world.num_clients, self.reported)
 
 
-class Unseeded(Coins):
+class Unseeded(Independent):
     def cohort(self, round):
         return np.flatnonzero(np.random.default_rng().random(self.world.num_clients) < self.p)
 
 
-class Sequence(Coins):
+class Sequence(Independent):
     def __init__(self, world):
         super().__init__(world)
         self.rng = np.random.default_rng(world.seed)
@@ -247,7 +212,7 @@ class Sequence(Coins):
         return np.flatnonzero(self.rng.random(self.world.num_clients) < self.p)
 
 
-class Outside(Coins):
+class Outside(Independent):
     def cohort(self, round):
         return [self.world.num_clients]
 
@@ -269,7 +234,7 @@ class UnseededWork:
         return Work(np.random.default_rng().normal(size=len(start)))
 
 
-class System:
+class CountingWork:
     def train(self, module, batches, start, round, rng, state):
         return Work(np.full(len(start), next(COUNT), np.float32))
 
@@ -291,14 +256,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made
 
 
-def some(things: Iterable[str], quick: set[str]) -> list[Any]:
-    """Return all things as parameters, those that are not quick marked slow."""
-    return [pytest.param(plugin_ref, marks=[] if plugin_ref in quick else pytest.mark.slow) for plugin_ref in things]
-
-
-SOUND = (
+CORRECT = (
     "./own.py:Fading:fade=0.05",
-    "./own.py:Coins:p=0.3:told=0.3",
+    "./own.py:Independent:p=0.3:reported=0.3",
     "./own.py:Local",
     "stock:flower=FedAdam",
     "fedstale:beta=0.3",
@@ -309,8 +269,10 @@ SOUND = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("plugin_ref", some(SOUND, {SOUND[0], SOUND[1], SOUND[3]}))
-def test_what_is_sound_keeps_every_law_that_applies(plugin_ref: str, folder: Path) -> None:
+@pytest.mark.parametrize(
+    "plugin_ref", mark_full_except(CORRECT, CORRECT[0], "./own.py:Local", "stock:flower=FedAdam", "mime-lite")
+)
+def test_correct_component_passes_all_applicable_checks(plugin_ref: str, folder: Path) -> None:
     found = check(plugin_ref, str(folder))
     assert [row for row in found.rows if row.outcome == "fails"] == []
     assert sum(row.outcome == "holds" for row in found.rows) >= 5
@@ -318,33 +280,51 @@ def test_what_is_sound_keeps_every_law_that_applies(plugin_ref: str, folder: Pat
 
 FAULTS = {
     "Mutates": {"pure"},
-    "Repliers": {"who replies"},
+    "DividesInAsk": {"who replies"},
     "Grows": {"fixed keys"},
     "Draws": {"repeatable"},
     "Squares": {"linear", "scale"},
-    "Claims": {"unbiased"},
+    "ClaimsUnbiased": {"unbiased"},
     "Nan": {"empty rounds"},
-    "Looks": {"translation"},
-    "First": {"names"},
-    "A": {"exactness", "means"},
-    "D": {"exactness", "means"},
-    "N": {"exactness"},
-    "B": {"rows"},
+    "DecaysToZero": {"translation"},
+    "FavorsFirst": {"names"},
+    "Uncorrected": {"exactness"},
+    "Coupled": {"rows"},
     "Unseeded": {"repeatable"},
     "Sequence": {"order"},
     "Outside": {"repeatable"},
-    "Coins:p=0.3:told=0.4": {"probabilities"},
+    "Independent:p=0.3:reported=0.4": {"probabilities"},
     "UnseededWork": {"seeded"},
-    "System": {"seeded"},
+    "CountingWork": {"seeded"},
     "ServerNoise": {"repeatable"},
 }
-"""The laws that each fault must break; it may break others on the way."""
+"""The checks that each faulty component must fail. It may fail others too."""
+RULE_FAULTS = list(FAULTS)[: list(FAULTS).index("Unseeded")]
 
 
-@pytest.mark.parametrize("fault", some(FAULTS, {"Mutates", "Repliers", "Unseeded", "UnseededWork"}))
-def test_a_fault_breaks_its_law_by_name(fault: str, folder: Path) -> None:
+@pytest.mark.parametrize(
+    "fault",
+    mark_full_except(
+        FAULTS,
+        "Nan",
+        "Unseeded",
+        "Sequence",
+        "Independent:p=0.3:reported=0.4",
+        "UnseededWork",
+        "CountingWork",
+        "ServerNoise",
+    ),
+)
+def test_faulty_component_fails_the_expected_checks(fault: str, folder: Path) -> None:
     failed = set(check(f"./own.py:{fault}", str(folder)).failed)
     assert FAULTS[fault] <= failed, failed
+
+
+@pytest.mark.parametrize("fault", RULE_FAULTS)
+def test_each_rule_check_detects_its_fault(fault: str, folder: Path) -> None:
+    rule = resolve_reference(f"./own.py:{fault}", str(folder), "").target()
+    checks = {describe_check(law)[0]: law for law in (*LAWS, *CLAIMED)}
+    assert [name for name in FAULTS[fault] if checks[name](rule).holds] == []
 
 
 PROCESSES = {
@@ -358,8 +338,8 @@ PROCESSES = {
 }
 
 
-@pytest.mark.parametrize("process", PROCESSES.values(), ids=PROCESSES)
-def test_built_in_processes_keep_the_laws(process: Participation) -> None:
+@pytest.mark.parametrize("process", mark_full_except(PROCESSES, "bernoulli", "markov", "cyclic"))
+def test_built_in_processes_pass_the_checks(process: Participation) -> None:
     assert [verdict for law in PROCESS_LAWS if not (verdict := law(process.process)).holds] == []
 
 
@@ -372,24 +352,24 @@ FORMS: dict[str, Rule] = {name: kind() for name, kind in catalogue().items() if 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS)
-def test_built_in_rules_keep_what_they_claim(rule: Rule) -> None:
+def test_built_in_rules_pass_the_checks(rule: Rule) -> None:
     assert [verdict for law in (*LAWS, *CLAIMED[:-1]) if not (verdict := law(rule)).holds] == []
 
 
-def test_a_law_says_its_own_name() -> None:
+def test_verdict_has_the_name_of_its_check() -> None:
     for law in (*LAWS, *CLAIMED):
         assert law(FedAvg()).law == describe_check(law)[0]
 
 
 @pytest.mark.slow
-def test_the_command_tells_by_its_exit_code(
+def test_exit_code_reports_the_outcome(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(folder)
-    assert main(["check", "./own.py:Coins", "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert told["kind"] == "process"
-    assert {row["outcome"] for row in told["rows"]} == {"holds"}
+    assert main(["check", "./own.py:Independent", "--json"]) == 0
+    reported = json.loads(capsys.readouterr().out)
+    assert reported["kind"] == "process"
+    assert {row["outcome"] for row in reported["rows"]} == {"holds"}
     assert main(["check", "./own.py:Unseeded"]) == 1
     assert "repeatable" in capsys.readouterr().out
     for wrong, text in {

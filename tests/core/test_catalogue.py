@@ -133,7 +133,7 @@ def share(round: Round) -> float:
     return round.values["cohort_size"] / round.values["num_invited"]
 
 METRICS = (
-    Metric("came_fraction", "1", "clients that took part, of those that were asked", "higher", of=share),
+    Metric("reply_fraction", "1", "clients that took part, of those that were asked", "higher", of=share),
     Metric("largest_weight", "1", "largest parameter", when=("server",), signed=True, of=lambda r: np.max(r.params)),
     Metric("largest_step", "1", "largest entry of the update", when=("server",), of=lambda r: np.max(np.abs(r.update))),
     Metric("messages_per_client", "messages", "messages for each client that came", when=("peers",),
@@ -153,7 +153,7 @@ SCENARIO: dict[str, Any] = {
 
 @pytest.fixture
 def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
-    """Let a room have one more file, in a folder of its own."""
+    """Return a function that adds a module to a package, in a temporary folder."""
     catalogues = (strategies.catalogue, processes.catalogue, data.catalogue, partitions.catalogue, models.catalogue)
 
     def forget() -> None:
@@ -166,11 +166,11 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
         get_config_keys.cache_clear()
         get_allowed_values.cache_clear()
 
-    def write(room: ModuleType, name: str, text: str) -> None:
-        folder = tmp_path / room.__name__
+    def write(package: ModuleType, name: str, text: str) -> None:
+        folder = tmp_path / package.__name__
         folder.mkdir()
         (folder / f"{name}.py").write_text(text)
-        monkeypatch.setattr(room, "__path__", [*room.__path__, str(folder)])
+        monkeypatch.setattr(package, "__path__", [*package.__path__, str(folder)])
         forget()
 
     yield write
@@ -179,7 +179,7 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
 
 
 @pytest.mark.parametrize(
-    ("room", "word", "text", "changes"),
+    ("package", "name", "text", "changes"),
     [
         (strategies, "halved", STRATEGY, {"strategy": {"name": "halved"}}),
         (processes, "even", PROCESS, {"participation": {"kind": "even"}}),
@@ -195,20 +195,20 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
     ],
     ids=lambda value: value if isinstance(value, str) and "\n" not in value else "",
 )
-def test_one_new_file_is_found_checked_listed_in_the_schema_and_run(
-    room: ModuleType, word: str, text: str, changes: dict[str, Any], add: Add, tmp_path: Path
+def test_new_module_is_discovered_validated_and_run(
+    package: ModuleType, name: str, text: str, changes: dict[str, Any], add: Add, tmp_path: Path
 ) -> None:
     scenario = {**SCENARIO, **changes}
-    with pytest.raises(ScenarioError, match=word):
+    with pytest.raises(ScenarioError, match=name):
         from_dict(scenario)
-    add(room, word, text)
+    add(package, name, text)
     assert fedsim.run(scenario, out=tmp_path / "run").status == "completed"
-    assert f'"{word}"' in schema_text()
+    assert f'"{name}"' in schema_text()
     with pytest.raises(ScenarioError, match="unknown"):
         from_dict({**scenario, "strategy": {**scenario.get("strategy", {"name": "fedavg"}), "unknown": 1}})
 
 
-def test_a_model_without_convolutions_trains_in_lanes(add: Add, tmp_path: Path) -> None:
+def test_new_model_without_convolutions_trains_in_batches(add: Add, tmp_path: Path) -> None:
     add(models, "squashed", MODEL)
     run = fedsim.run({**SCENARIO, "model": {"name": "squashed"}}, out=tmp_path / "run")
     assert run.status == "completed"
@@ -220,27 +220,27 @@ def _rows(run: fedsim.Run) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-def test_a_metric_in_one_file_has_a_column_in_the_runs_it_is_for(add: Add, tmp_path: Path) -> None:
+def test_new_metric_has_a_column_in_the_runs_it_applies_to(add: Add, tmp_path: Path) -> None:
     add(measured, "added", METRIC)
     run = fedsim.run(SCENARIO, out=tmp_path / "server")
     rows = _rows(run)
-    assert [*rows[0]][-3:] == ["came_fraction", "largest_weight", "largest_step"]
-    assert [row["came_fraction"] for row in rows] == ["1.0", "1.0"]
+    assert [*rows[0]][-3:] == ["reply_fraction", "largest_weight", "largest_step"]
+    assert [row["reply_fraction"] for row in rows] == ["1.0", "1.0"]
     with np.load(tmp_path / "server" / "params.npz") as params:
         assert float(rows[-1]["largest_weight"]) == max(float(np.max(params[name])) for name in params)
     assert all(float(row["largest_step"]) > 0 for row in rows)
     peers = fedsim.run({**SCENARIO, "strategy": {"name": "gossip"}}, out=tmp_path / "peers")
-    assert [*_rows(peers)[0]][-2:] == ["came_fraction", "messages_per_client"]
+    assert [*_rows(peers)[0]][-2:] == ["reply_fraction", "messages_per_client"]
 
 
-def test_a_metric_in_one_file_can_stop_a_run_and_reaches_the_store(add: Add, tmp_path: Path) -> None:
+def test_new_metric_can_stop_a_run_and_is_stored(add: Add, tmp_path: Path) -> None:
     add(measured, "added", METRIC)
-    stop = {"metric": "came_fraction", "target": 0.9}
+    stop = {"metric": "reply_fraction", "target": 0.9}
     run = fedsim.run({**SCENARIO, "stop": stop}, out=tmp_path / "run")
     assert (run.status, len(_rows(run))) == ("stopped", 1)
     frame = load_run(tmp_path / "run")
-    assert set(frame[frame["metric"] == "came_fraction"]["value"]) == {1.0}
+    assert set(frame[frame["metric"] == "reply_fraction"]["value"]) == {1.0}
 
 
-def test_a_metric_that_is_taken_away_again_is_unknown() -> None:
-    assert "came_fraction" not in METRICS
+def test_metric_of_an_earlier_test_is_no_longer_registered() -> None:
+    assert "reply_fraction" not in METRICS

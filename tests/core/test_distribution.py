@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 BUILD = "import sys; from setuptools import build_meta; print(getattr(build_meta, sys.argv[1])(sys.argv[2]))"
-WITH_IT = (
+EXPECTED_FILES = (
     "CHANGELOG.md",
     "LICENSE",
     "docs/index.md",
@@ -28,34 +28,34 @@ WITH_IT = (
 )
 
 
-def built(kind: str, source: Path, place: Path) -> Path:
+def build(kind: str, source: Path, destination: Path) -> Path:
     """Build as an installer does, in the folder of the source, but without fetching anything."""
-    command = [sys.executable, "-c", BUILD, kind, str(place)]
+    command = [sys.executable, "-c", BUILD, kind, str(destination)]
     done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=500, check=False)
     assert done.returncode == 0, done.stderr
-    return place / done.stdout.splitlines()[-1]
+    return destination / done.stdout.splitlines()[-1]
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source distribution of this checkout, unpacked."""
-    place = tmp_path_factory.mktemp("distribution")
+    destination = tmp_path_factory.mktemp("distribution")
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
     for name in filter(None, listed.stdout.split("\0")):
         if (ROOT / name).exists():
-            (place / "checkout" / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, place / "checkout" / name, follow_symlinks=False)
-    archive = built("build_sdist", place / "checkout", place)
+            (destination / "checkout" / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, destination / "checkout" / name, follow_symlinks=False)
+    archive = build("build_sdist", destination / "checkout", destination)
     with tarfile.open(archive) as file:
-        file.extractall(place, filter="data")
-    return place / archive.name.removesuffix(".tar.gz")
+        file.extractall(destination, filter="data")
+    return destination / archive.name.removesuffix(".tar.gz")
 
 
 def test_the_source_distribution_has_scenarios_docs_tests_and_the_changelog(source: Path) -> None:
-    assert not [name for name in WITH_IT if not (source / name).is_file()]
-    for room in ("docs", "scenarios", "tests", "benchmarks", "examples"):
-        here = {path.relative_to(source) for path in (source / room).rglob("*") if path.is_file()}
-        tracked = subprocess.run(["git", "ls-files", room], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert not [name for name in EXPECTED_FILES if not (source / name).is_file()]
+    for folder in ("docs", "scenarios", "tests", "benchmarks", "examples"):
+        here = {path.relative_to(source) for path in (source / folder).rglob("*") if path.is_file()}
+        tracked = subprocess.run(["git", "ls-files", folder], cwd=ROOT, capture_output=True, text=True, check=True)
         assert {str(path) for path in here} == set(tracked.stdout.splitlines())
 
 
@@ -68,7 +68,7 @@ def test_the_metadata_has_the_readme_and_names_no_public_repository(source: Path
 
 
 def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_path: Path) -> None:
-    with zipfile.ZipFile(built("build_wheel", source, tmp_path)) as file:
+    with zipfile.ZipFile(build("build_wheel", source, tmp_path)) as file:
         file.extractall(tmp_path / "installed")
     code = "import sys, fedsim; from fedsim.cli import main; print(fedsim.__file__); sys.exit(main(sys.argv[1:]))"
     command = [sys.executable, "-c", code, "demo", "--help"]

@@ -25,14 +25,14 @@ print(gc.get_freeze_count() > before)
 """
 
 
-def spared(*words: Path) -> bool:
-    return subprocess.check_output([sys.executable, "-c", ENDING, *words], text=True) == "True\n"
+def skips_collection(*arguments: Path) -> bool:
+    return subprocess.check_output([sys.executable, "-c", ENDING, *arguments], text=True) == "True\n"
 
 
-def test_a_process_without_open_files_is_spared_them() -> None:
-    assert spared()
+def test_final_collection_is_skipped_without_open_files() -> None:
+    assert skips_collection()
 
 
-def test_a_file_that_only_the_collector_closes_is_written(tmp_path: Path) -> None:
-    assert not spared(tmp_path / "log")
+def test_file_closed_by_the_garbage_collector_is_flushed(tmp_path: Path) -> None:
+    assert not skips_collection(tmp_path / "log")
     assert (tmp_path / "log").read_text() == "the last line"

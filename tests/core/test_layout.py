@@ -48,7 +48,7 @@ def _imported(path: Path, modules: Mapping[str, Path]) -> set[str]:
     return found & set(modules)
 
 
-def test_no_two_files_import_each_other_directly_or_around() -> None:
+def test_there_are_no_import_cycles() -> None:
     modules = _files()
     imports = {name: _imported(path, modules) - {name} for name, path in modules.items()}
     assert len(imports["fedsim.engine.round.rounds"]) > 5

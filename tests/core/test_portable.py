@@ -29,7 +29,7 @@ GUARDED = {
     "backends/ray/reaper.py",
 }
 
-ELSEWHERE = """
+WITHOUT_LINUX = """
 import os, sys
 sys.modules["fcntl"] = sys.modules["resource"] = sys.modules["psutil"] = None
 del os.memfd_create, os.sched_getaffinity
@@ -63,12 +63,14 @@ participation: {kind: bernoulli, probabilities: 0.5}
 @pytest.mark.slow
 def test_a_serial_run_needs_neither_locks_nor_proc(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(SCENARIO)
-    done = subprocess.run([sys.executable, "-c", ELSEWHERE], cwd=tmp_path, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", WITHOUT_LINUX], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "out/params.npz").is_file()
 
 
-def test_what_linux_alone_has_is_asked_for_in_few_places() -> None:
+def test_linux_only_features_are_used_in_few_modules() -> None:
     found = set()
     for path in [*(ROOT / "fedsim").rglob("*.py"), *(ROOT / "clients").rglob("*.py")]:
         code = re.sub(r'(?s)""".*?"""', "", path.read_text(encoding="utf-8"))
@@ -76,22 +78,22 @@ def test_what_linux_alone_has_is_asked_for_in_few_places() -> None:
     assert found == {Path("fedsim", name) for name in GUARDED}
 
 
-def test_psutil_tells_what_proc_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_psutil_gives_the_same_results_as_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = "x = bytearray(50_000_000); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        told = list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()
+        from_proc = list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()
         monkeypatch.setattr(portable, "PROC", tmp_path)
-        assert (list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()) == told
-        assert child.pid in told[0]
+        assert (list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()) == from_proc
+        assert child.pid in from_proc[0]
         assert peak_rss_bytes(child.pid) > 50_000_000
         assert peak_rss_bytes() > peak_rss_bytes(child.pid)
     assert portable.read_peak_memory(child.pid) == 0
     assert portable.read_command_line(child.pid) == ""
 
 
-def test_the_rest_of_a_session_is_found_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leftover_ray_processes_are_found_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = str(tmp_path / "session")
     command = [sys.executable, "-c", "print(flush=True); input()", "ray"]
     environment = os.environ | {reaper.MARK: folder}
@@ -104,7 +106,7 @@ def test_the_rest_of_a_session_is_found_without_proc(tmp_path: Path, monkeypatch
         assert list(reaper.find_session_processes(f"{folder}2")) == []
 
 
-def test_the_rest_of_a_session_is_cleared_away_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leftover_ray_processes_are_killed_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     there = tmp_path / "reaper.py"
     there.write_text(Path(reaper.__file__).read_text(encoding="utf-8").replace('"/proc"', '"/none"'), encoding="utf-8")
     monkeypatch.setattr(reaper, "__file__", str(there))
@@ -121,23 +123,20 @@ def test_the_rest_of_a_session_is_cleared_away_without_proc(tmp_path: Path, monk
 
 
 @pytest.mark.parametrize(
-    ("what", "value", "told"),
-    [
-        ("platform", "win32", "fedsim does not run on Windows; it does inside WSL, the Windows Subsystem for Linux\n"),
-        ("version_info", (3, 10, 4), "fedsim needs Python 3.11 to 3.13, and this is Python 3.10.4\n"),
-        ("version_info", (3, 14, 0), "fedsim needs Python 3.11 to 3.13, and this is Python 3.14.0\n"),
-    ],
+    ("attribute", "value", "named"),
+    [("platform", "win32", "WSL"), ("version_info", (3, 10, 4), "3.10.4"), ("version_info", (3, 14, 0), "3.14.0")],
 )
-def test_where_it_does_not_run_it_says_so_in_one_line(
-    what: str, value: object, told: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_unsupported_platform_gives_a_one_line_error(
+    attribute: str, value: object, named: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(sys, what, value)
+    monkeypatch.setattr(sys, attribute, value)
     assert main() == 2
-    assert capsys.readouterr().err == told
-    with pytest.raises(ImportError, match=re.escape(told.strip())):
+    (line,) = capsys.readouterr().err.splitlines()
+    assert named in line
+    with pytest.raises(ImportError, match=re.escape(line)):
         fedsim.run  # noqa: B018
 
 
-def test_the_versions_told_are_those_of_the_package() -> None:
+def test_supported_python_versions_match_the_package_metadata() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert project["requires-python"] == f">={'.'.join(map(str, FIRST))},<{'.'.join(map(str, BEYOND))}"

@@ -37,14 +37,14 @@ CLOSED: dict[str, Callable[[int], float]] = {
 
 
 @pytest.mark.parametrize("kind", catalogue())
-def test_a_schedule_is_its_closed_form_and_starts_at_the_rate_given(kind: str) -> None:
+def test_schedule_matches_its_closed_form(kind: str) -> None:
     rates = [EXAMPLES[kind].rate(0.4, count) for count in range(1, 30)]
     assert rates[0] == 0.4
     assert rates == pytest.approx([CLOSED[kind](count) for count in range(1, 30)], rel=1e-12)
 
 
 @pytest.mark.parametrize("kind", ["cosine", "linear", "step"])
-def test_a_schedule_is_torchs_own(kind: str) -> None:
+def test_schedule_matches_the_pytorch_scheduler(kind: str) -> None:
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.4)
     makers: dict[str, Callable[[], Any]] = {
         "cosine": lambda: lr_scheduler.CosineAnnealingLR(optimizer, T_max=7, eta_min=0.02),

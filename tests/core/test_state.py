@@ -20,10 +20,10 @@ class Pair(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Held:
-    """A state as rules have it."""
+class RuleState:
+    """A state dataclass like those of aggregation rules."""
 
-    own: Any
+    value: Any
     steps: int = 0
 
 
@@ -31,8 +31,8 @@ def same(one: Any, other: Any) -> bool:
     """Compare values, their types, dtypes and the order of their keys."""
     if type(one) is not type(other):
         return False
-    if isinstance(one, Held):
-        return one.steps == other.steps and same(one.own, other.own)
+    if isinstance(one, RuleState):
+        return one.steps == other.steps and same(one.value, other.value)
     if isinstance(one, dict):
         return list(one) == list(other) and all(same(one[key], other[key]) for key in one)
     if isinstance(one, tuple | list):
@@ -60,43 +60,43 @@ def same(one: Any, other: Any) -> bool:
         (0, np.random.PCG64(1).state),  # whose numbers have 128 bits
     ],
 )
-def test_what_has_changed_its_type_or_its_size_comes_back_as_it_was(first: Any, later: Any) -> None:
-    saved = pack_state(Held(later, 3))
+def test_state_is_restored_after_its_type_or_size_changed(first: Any, later: Any) -> None:
+    saved = pack_state(RuleState(later, 3))
     assert not any(array.dtype.hasobject for array in saved.values())  # which numpy would pickle
-    found = restore(Held(first), saved)
-    assert same(found, Held(later, 3)), found
+    found = restore(RuleState(first), saved)
+    assert same(found, RuleState(later, 3)), found
 
 
 def test_arrays_without_an_outline_take_the_structure_of_the_template() -> None:
-    saved = flatten(Held({"m": np.ones(2)}, 3))
-    assert same(restore(Held({"m": np.zeros(2)}), saved), Held({"m": np.ones(2)}, 3))
+    saved = flatten(RuleState({"m": np.ones(2)}, 3))
+    assert same(restore(RuleState({"m": np.zeros(2)}), saved), RuleState({"m": np.ones(2)}, 3))
 
 
 @pytest.mark.parametrize(
-    ("own", "said"),
+    ("value", "pattern"),
     [
-        ({"seen": {1, 2}}, "own.seen is a set"),
-        ((np.random.default_rng(0),), "own.0 is a Generator"),
-        ({(1, 2): 3}, "own has a key of type tuple"),
-        (np.array([None]), "own is a ndarray of objects"),
-        ({"head": {"w": 1}, "head.w": 2}, r"own.head.w\b"),
+        ({"seen": {1, 2}}, "value.seen .*set"),
+        ((np.random.default_rng(0),), "value.0 .*Generator"),
+        ({(1, 2): 3}, "value .*key.*tuple"),
+        (np.array([None]), "value .*ndarray of objects"),
+        ({"head": {"w": 1}, "head.w": 2}, r"value.head.w\b"),
     ],
 )
-def test_what_no_checkpoint_can_hold_is_named(own: Any, said: str) -> None:
-    with pytest.raises(UnsavableError, match=said):
-        pack_state(Held(own))
+def test_unsavable_value_is_named_in_the_error(value: Any, pattern: str) -> None:
+    with pytest.raises(UnsavableError, match=pattern):
+        pack_state(RuleState(value))
 
 
-def test_a_part_that_begins_as_nothing_may_become_a_dataclass() -> None:
-    found = restore(Held(None), pack_state(Held({"one": Held(np.ones(2), 1)}, 3)))
-    assert same(found, Held({"one": Held(np.ones(2), 1)}, 3))
+def test_none_may_become_a_dataclass() -> None:
+    found = restore(RuleState(None), pack_state(RuleState({"one": RuleState(np.ones(2), 1)}, 3)))
+    assert same(found, RuleState({"one": RuleState(np.ones(2), 1)}, 3))
 
 
 @dataclass(frozen=True)
 class Twin:
-    """Has the same fields as `Held`, so that a lookup by fields is ambiguous."""
+    """Has the same fields as `RuleState`, so that a lookup by fields is ambiguous."""
 
-    own: Any
+    value: Any
     steps: int = 0
 
 

@@ -107,7 +107,7 @@ checkpoint: {every: 2}
 
 
 @pytest.fixture
-def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Create the project folder and make it the working directory."""
     files = {
         "rule.py": RULE,

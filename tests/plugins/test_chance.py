@@ -53,7 +53,7 @@ class Anybody(Some):
     def cohort(self, round):
         return [random.Random().randrange(self.n)]
 """
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "chance",
     "rounds": 3,
     "data": {"dataset": "./mine.py:drawn", "clients": 6},
@@ -64,18 +64,18 @@ WORLD: dict[str, Any] = {
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> dict[str, Any]:
+def scenario(tmp_path: Path) -> dict[str, Any]:
     (tmp_path / "mine.py").write_text(CODE)
-    return WORLD | {"folder": str(tmp_path)}
+    return SCENARIO | {"folder": str(tmp_path)}
 
 
-def test_global_generators_are_keyed_and_put_back(world: dict[str, Any], tmp_path: Path) -> None:
+def test_global_generators_are_seeded_and_restored(scenario: dict[str, Any], tmp_path: Path) -> None:
     before = random.getstate(), np.random.get_state()[1].tobytes()  # type: ignore[index]  # noqa: NPY002
-    first = fedsim.run(world, out=tmp_path / "first")
+    first = fedsim.run(scenario, out=tmp_path / "first")
     assert (random.getstate(), np.random.get_state()[1].tobytes()) == before  # type: ignore[index]  # noqa: NPY002
     np.random.seed(5)  # noqa: NPY002 - whatever the process has drawn before
-    again = fedsim.run(world, out=tmp_path / "again")
-    other = fedsim.run(world, seed=7, out=tmp_path / "other")
+    again = fedsim.run(scenario, out=tmp_path / "again")
+    other = fedsim.run(scenario, seed=7, out=tmp_path / "other")
     for key in ("params_sha256", "schedule_hash"):
         assert first.summary[key] == again.summary[key] != other.summary[key]
     assert len(set(first.rounds.query("metric == 'cohort_size'")["value"])) > 1  # another draw in another round
@@ -89,11 +89,11 @@ def test_global_generators_are_keyed_and_put_back(world: dict[str, Any], tmp_pat
         ({"participation": {"kind": "./mine.py:Anybody"}}, 31),
     ],
 )
-def test_what_asks_the_system_is_rejected_with_its_line(
-    changes: dict[str, Any], line: int, world: dict[str, Any], tmp_path: Path
+def test_unseeded_generator_is_rejected_with_its_line(
+    changes: dict[str, Any], line: int, scenario: dict[str, Any], tmp_path: Path
 ) -> None:
     with pytest.raises(FedsimError, match=rf"mine\.py:{line}: UnseededError: .*seed"):
-        fedsim.run(world | changes, out=tmp_path / "run")
+        fedsim.run(scenario | changes, out=tmp_path / "run")
 
 
 class Noisy:
@@ -107,7 +107,7 @@ class Noisy:
 
 
 @pytest.mark.parametrize("given", [Noisy, Noisy()], ids=["class", "object"])
-def test_drawn_items_of_a_dataset_follow_the_seed(given: Any) -> None:
+def test_random_dataset_items_depend_only_on_the_seed(given: Any) -> None:
     found = EXTENSION_POINT.resolve_config_class(PythonObject(given), ".")(clients=2)
     first, again, other = (found.load(seed).x for seed in (1, 1, 2))
     np.testing.assert_array_equal(first, again)
@@ -130,14 +130,14 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
 
 
 @pytest.mark.parametrize("ask", UNSEEDED)
-def test_every_way_to_ask_the_system_is_rejected_inside_alone(ask: Callable[[], Any]) -> None:
+def test_unseeded_generator_is_rejected_only_inside_the_guard(ask: Callable[[], Any]) -> None:
     with seeded_from_key(1):  # which puts the global generators back
         with rejecting_unseeded_generators(), pytest.raises(UnseededError):
             ask()
         ask()
 
 
-def test_what_has_a_seed_or_a_key_may_be_made() -> None:
+def test_seeded_generators_are_allowed() -> None:
     with seeded_from_key(1), rejecting_unseeded_generators():
         random.seed(1)
         random.Random(1)

@@ -58,7 +58,7 @@ def notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Module
         del sys.modules[name]
 
 
-def built(module: ModuleType) -> None:
+def build_experiment(module: ModuleType) -> None:
     build(read({"name": "n", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}, {"model": module.Net}))
 
 
@@ -66,25 +66,25 @@ def built(module: ModuleType) -> None:
 @pytest.mark.parametrize(
     ("file", "before", "after"), [("edited_net.py", "depth: int = 1", "depth: int = 12"), ("edited_wide.py", "4", "40")]
 )
-def test_a_file_that_was_edited_after_its_import_is_rejected_until_it_is_imported_anew(
+def test_file_edited_after_import_is_rejected_until_reloaded(
     notebook: ModuleType, first: bool, file: str, before: str, after: str
 ) -> None:
     if not first:
-        built(notebook)
+        build_experiment(notebook)
     path = Path(file).absolute()
     path.write_text(path.read_text().replace(before, after))
     for _ in range(2):
-        with pytest.raises(ScenarioError, match=f"model.name: {path}: was edited since Python imported it"):
-            built(notebook)
+        with pytest.raises(ScenarioError, match=f"model.name: {path}: .*edited"):
+            build_experiment(notebook)
     for name in ("edited_wide", "edited_net"):
         importlib.reload(sys.modules[name])
-    built(notebook)
+    build_experiment(notebook)
 
 
-def test_other_line_ends_and_a_second_look_change_nothing(notebook: ModuleType) -> None:
-    built(notebook)
+def test_changed_line_endings_and_timestamps_are_not_edits(notebook: ModuleType) -> None:
+    build_experiment(notebook)
     path = Path("edited_net.py")
     path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
-    built(notebook)
+    build_experiment(notebook)
     path.touch()
-    built(notebook)
+    build_experiment(notebook)

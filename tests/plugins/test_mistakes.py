@@ -224,30 +224,30 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_one_line_with_its_place(own: Path, capsys: pytest.CaptureFixture[str], mistake: str) -> None:
+def test_plugin_error_is_one_line_with_its_location(
+    project: Path, capsys: pytest.CaptureFixture[str], mistake: str
+) -> None:
     name, before, after, code, expected = MISTAKES[mistake]
     if mistake == "no module":
-        (own / "helpers.py").write_text(
-            f"def nothing(hidden: int):\n    return 3\n\n\n{(own / 'helpers.py').read_text()}"
+        (project / "helpers.py").write_text(
+            f"def nothing(hidden: int):\n    return 3\n\n\n{(project / 'helpers.py').read_text()}"
         )
-    file = own / name
+    file = project / name
     assert before in file.read_text()
     file.write_text(file.read_text().replace(before, after))
     assert main(["run", "s.yaml", "--out", "r", "--quiet"]) == code
-    said = capsys.readouterr().err
-    assert re.search(expected, said), said
-    assert len(said.splitlines()) == 1, said
-    assert not (own / "r" / "error.log").is_file() or "Traceback" in (own / "r" / "error.log").read_text()
+    message = capsys.readouterr().err
+    assert re.search(expected, message), message
+    assert len(message.splitlines()) == 1, message
+    assert not (project / "r" / "error.log").is_file() or "Traceback" in (project / "r" / "error.log").read_text()
 
 
-def test_the_traceback_and_the_code_that_raised_lie_in_the_run_folder(
-    own: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    who = own / "who.py"
+def test_run_folder_holds_the_traceback_and_the_plugin_code(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    who = project / "who.py"
     who.write_text(who.read_text().replace("return [c", "return self.missing if round == 3 else [c"))
     assert main(["run", "s.yaml", "--out", "r", "--quiet"]) == 3
-    said = capsys.readouterr().err
-    assert "/who.py:11: AttributeError" in said
-    assert said.endswith(" r/error.log\n")
-    assert "Traceback" in (own / "r" / "error.log").read_text()
-    assert (own / "r" / "code" / "helpers.py").read_text() == (own / "helpers.py").read_text()
+    message = capsys.readouterr().err
+    assert "/who.py:11: AttributeError" in message
+    assert message.endswith(" r/error.log\n")
+    assert "Traceback" in (project / "r" / "error.log").read_text()
+    assert (project / "r" / "code" / "helpers.py").read_text() == (project / "helpers.py").read_text()

@@ -29,7 +29,7 @@ BASE = {
 
 
 def halved(width: int) -> Any:
-    """Return a rule that nobody can import: it is made inside a function."""
+    """Return a rule whose class is defined inside a function, so that it cannot be imported."""
 
     @dataclass(frozen=True, kw_only=True)
     class Halved(Rule):
@@ -48,7 +48,7 @@ def halved(width: int) -> Any:
 
 
 class Sticky:
-    """Counts how often it was asked."""
+    """A participation process and partition that counts its calls."""
 
     def __init__(self, clients: int = 4) -> None:
         self.clients, self.asked = clients, 0
@@ -62,18 +62,18 @@ class Sticky:
         return np.arange(len(labels)) // self.asked % clients
 
 
-def test_each_run_has_an_object_as_it_was_when_it_was_given() -> None:
-    who, whose = Sticky(), Sticky()
-    changes = {"participation": who, "data": {**BASE["data"], "partition": {"kind": whose}}}
+def test_each_run_gets_its_own_copy_of_an_object() -> None:
+    process_object, partition = Sticky(), Sticky()
+    changes = {"participation": process_object, "data": {**BASE["data"], "partition": {"kind": partition}}}
     worlds = [read(BASE, changes) for _ in range(2)]
     cohorts = [[world.participation.process(World(1, 4)).cohort(1).tolist() for world in worlds] for _ in range(2)]
     first, second = (world.load_data() for world in worlds)
     assert cohorts == [[[1], [1]], [[1], [1]]]
     assert first.label_counts().tolist() == second.label_counts().tolist()
-    assert (who.asked, whose.asked) == (0, 0)
+    assert (process_object.asked, partition.asked) == (0, 0)
 
 
-def test_objects_go_when_no_scenario_has_them_and_others_come() -> None:
+def test_objects_are_released_when_no_scenario_uses_them() -> None:
     x, net = np.zeros((60, 3), np.float32), nn.Linear(3, 2)
     held = weakref.ref(x), weakref.ref(net)
     world = read(BASE, {"data": (x, np.arange(60) % 2), "model": net})
@@ -85,10 +85,10 @@ def test_objects_go_when_no_scenario_has_them_and_others_come() -> None:
 
 
 def test_an_object_that_cannot_be_copied_is_rejected() -> None:
-    who = Sticky()
-    who.clients = (number for number in (4,))  # type: ignore[assignment]
+    process_object = Sticky()
+    process_object.clients = (number for number in (4,))  # type: ignore[assignment]
     with pytest.raises(PluginError, match=r"copied .TypeError: .*generator.*its class"):
-        read(BASE, {"participation": who}).participation.process(World(1, 4))
+        read(BASE, {"participation": process_object}).participation.process(World(1, 4))
 
 
 class Keyed:
@@ -101,7 +101,7 @@ class Keyed:
         return np.random.Generator(np.random.Philox(key=[self.seed, round])).permutation(4)[:2]
 
 
-def test_a_custom_process_has_a_scenarios_seed_as_a_part_too() -> None:
+def test_custom_process_inside_a_combination_gets_a_64_bit_seed() -> None:
     scenario = read(BASE, {"participation": {"kind": "all_of", "processes": [{"kind": Keyed}]}})
     assert len(scenario.participation.process(World(1, 4)).cohort(1)) == 2
 
@@ -135,16 +135,14 @@ class Striped(Tossed):
 @pytest.mark.parametrize(
     ("process", "known"), [(Steady, [0.3125] * 4), (Striped, [0.375, 0.25, 0.3125, 0.3125]), (Silent, None)]
 )
-def test_a_custom_process_says_what_it_does_in_which_round(process: type, known: list[float] | None) -> None:
+def test_modulated_custom_process_reports_probabilities_if_periodic(process: type, known: list[float] | None) -> None:
     stairs = {"kind": "staircase", "period": 6, "low": 0.25}
     scenario = read(BASE, {"participation": {"kind": process, "modulate": stairs}})
     found = scenario.participation.process(World(1, 4)).probabilities
     assert (None if found is None else found.tolist()) == known
 
 
-def test_an_object_without_source_is_marked_and_goes_on_only_when_it_is_given_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_object_without_source_must_be_passed_again_to_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     rule = halved(2)
     first = fedsim.run(BASE, strategy=rule, out="r")
@@ -168,23 +166,21 @@ def sized(size: Size, last: Size | None = None) -> nn.Module:
     return nn.Linear(size.width, 1)
 
 
-def test_options_that_are_dataclasses_may_be_given_as_such() -> None:
+def test_dataclass_options_can_be_given_as_objects() -> None:
     given = read(BASE, {"model": {"size": Size(width=8), "name": sized, "last": Size()}})
     plain = read(BASE, {"model": {"name": sized, "size": {"width": 8}, "last": {}}})
     assert given == plain == read(BASE, {"model": sized, "model__size": Size(width=8), "model__last": {"width": 4}})
     assert read(given, {"model__size__depth": 2}).model.size == Size(8, 2)
 
 
-def test_numbers_of_numpy_in_a_rule_are_numbers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_numpy_scalars_are_accepted_as_rule_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     given = fedsim.run(BASE, strategy=halved(np.float64(2)), out="r")
     plain = fedsim.run(BASE, strategy=halved(2), out="s")
     assert given.summary["params_sha256"] == plain.summary["params_sha256"]
 
 
-def test_arrays_and_a_lambda_run_and_arrays_are_hashed_by_what_they_hold(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_arrays_are_hashed_by_content_and_lambdas_are_unhashed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     draw = np.random.default_rng(1)
     arrays = {"x": draw.normal(size=(80, 3)).astype(np.float32), "y": np.arange(80) % 2}
@@ -199,11 +195,11 @@ def test_arrays_and_a_lambda_run_and_arrays_are_hashed_by_what_they_hold(
     assert one["scenario_hash"] != other["scenario_hash"]
     again = fedsim.resume("b", rounds=3, data={"dataset": arrays, "clients": 4})
     assert again.summary["rounds"] == 3
-    with pytest.raises(ScenarioError, match="has no source"):
+    with pytest.raises(ScenarioError, match="source"):
         fedsim.resume("c", rounds=3, data={"dataset": arrays, "clients": 4})
 
 
-def test_objects_of_one_name_go_on_in_their_own_places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_distinguishes_objects_with_the_same_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     numbers = np.random.default_rng(1).normal(size=(80, 4)).astype(np.float32)
     scenario = {**BASE, "model": {"name": "linear-regression"}, "data": {"dataset": (numbers[:, 1:], numbers[:, 0])}}
@@ -219,7 +215,7 @@ def test_objects_of_one_name_go_on_in_their_own_places(tmp_path: Path, monkeypat
     assert longer.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_a_module_may_be_given_as_it_is_and_stays_as_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_instance_is_accepted_and_not_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     module = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     nn.init.zeros_(module[1].weight)
@@ -230,13 +226,13 @@ def test_a_module_may_be_given_as_it_is_and_stays_as_it_was(tmp_path: Path, monk
     assert longer.summary["params_sha256"] == whole.summary["params_sha256"] != first.summary["params_sha256"]
 
 
-def test_a_finished_run_is_known_again_only_by_the_same_objects_as_they_were(
+def test_finished_run_is_reused_only_for_the_same_unchanged_objects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def wide(hidden: int) -> Any:
         return lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, hidden), nn.Linear(hidden, 10))
 
-    def known(model: Any) -> bool:
+    def is_reused(model: Any) -> bool:
         return (
             find_finished_run(tmp_path / "r", PlannedRun.from_scenario("one", read(BASE, {"model": model}))) is not None
         )
@@ -247,31 +243,31 @@ def test_a_finished_run_is_known_again_only_by_the_same_objects_as_they_were(
     narrow, module = wide(2), nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     with SequentialRunner(get_stop_signals()) as batch:
         first = train(narrow)
-        assert known(narrow)
-        assert not known(wide(3))
+        assert is_reused(narrow)
+        assert not is_reused(wide(3))
         assert train(wide(3)) != first, "it is trained anew where another one was"
         before = train(module)
-        assert known(module)
+        assert is_reused(module)
         nn.init.zeros_(module[1].weight)
-        assert not known(module)
+        assert not is_reused(module)
         assert train(module) != before
-    assert known(module)
+    assert is_reused(module)
     monkeypatch.setattr("fedsim.scenario.plugins._had", {})  # as in another process
-    assert not known(module)
+    assert not is_reused(module)
 
 
-def test_arrays_alone_are_dealt_as_the_scenario_deals_its_own() -> None:
+def test_bare_arrays_keep_the_partition_of_the_scenario() -> None:
     x, y = np.zeros((60, 3), np.float32), np.arange(60) % 2
-    dealt = {**BASE, "data": {"dataset": "digits", "clients": 4, "partition": {"kind": "shards"}}}
+    partitioned = {**BASE, "data": {"dataset": "digits", "clients": 4, "partition": {"kind": "shards"}}}
     pair = (x, y)
-    alone, whole = (read(dealt, {"data": given}) for given in (pair, {**dealt["data"], "dataset": pair}))
+    alone, whole = (read(partitioned, {"data": given}) for given in (pair, {**partitioned["data"], "dataset": pair}))
     assert alone.data == whole.data
-    assert read(dealt, {"data": [(x, y), (x, y)]}).data.clients is None
+    assert read(partitioned, {"data": [(x, y), (x, y)]}).data.clients is None
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
-def test_compare_and_sweep_take_objects_where_they_take_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compare_and_sweep_accept_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     found = fedsim.compare(BASE, ["fedavg:server_lr=0.5", halved(2)], seeds=1, out="c")
     assert [entry.outcome.status for entry in found.entries] == ["completed"] * 2

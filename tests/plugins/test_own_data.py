@@ -25,7 +25,7 @@ HEAD = "name: page\nrounds: 1\nmodel: {name: linear}\nclient: {local_steps: 1, b
 
 
 @pytest.mark.slow
-def test_every_form_of_the_page_runs(tmp_path: Path) -> None:
+def test_all_examples_of_the_guide_run(tmp_path: Path) -> None:
     first, *others = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
     table_yaml, yaml = re.findall(r"^```yml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
     (table,) = re.findall(r"^```text\n(clinic.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
@@ -46,7 +46,7 @@ def test_every_form_of_the_page_runs(tmp_path: Path) -> None:
         assert fedsim.run(file, out=tmp_path / f"r{number}").summary["rounds"] == 1
 
 
-def test_a_path_starts_at_the_scenarios_folder_and_its_content_is_part_of_the_run(tmp_path: Path) -> None:
+def test_path_option_is_relative_to_the_scenario_and_hashed(tmp_path: Path) -> None:
     (tmp_path / "data.py").write_text(
         "from pathlib import Path\n\nimport numpy as np\n\n\ndef load(file: Path):\n"
         "    x = np.loadtxt(file, dtype='float32')\n    return x, np.arange(len(x)) % 2\n"
@@ -68,7 +68,7 @@ def test_a_path_starts_at_the_scenarios_folder_and_its_content_is_part_of_the_ru
 
 
 @pytest.mark.slow
-def test_the_example_runs_in_its_three_ways(tmp_path: Path) -> None:
+def test_example_runs_with_each_of_its_three_datasets(tmp_path: Path) -> None:
     folder = shutil.copytree(ROOT / "examples" / "my_data", tmp_path / "my_data")
     scenario = folder / "scenario.yaml"
     first = fedsim.run(scenario, out=tmp_path / "a")
@@ -79,9 +79,7 @@ def test_the_example_runs_in_its_three_ways(tmp_path: Path) -> None:
     assert third.final["test_accuracy"] > 0.6
 
 
-def test_two_hosts_come_to_the_serial_results_with_a_list_given_as_an_object(
-    two_hosts: dict[str, Any], tmp_path: Path
-) -> None:
+def test_list_of_client_arrays_gives_the_same_results_on_two_hosts(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     draw = np.random.default_rng(0)
     data = [(draw.normal(size=(20, 3)).astype(np.float32), np.arange(20) % 2) for _ in range(4)]
     one = fedsim.run(BASE, data=data, out=tmp_path / "one").summary

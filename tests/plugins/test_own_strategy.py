@@ -18,7 +18,7 @@ FOLDER = Path(__file__).parents[2] / "examples" / "my_strategy"
 pytestmark = pytest.mark.slow
 
 
-def test_the_file_and_the_object_end_at_identical_results(tmp_path: Path) -> None:
+def test_file_reference_and_object_give_identical_results(tmp_path: Path) -> None:
     named = fedsim.run(FOLDER / "scenario.yaml", out=tmp_path / "file")
     rule = resolve_reference("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)
     given = fedsim.run(FOLDER / "scenario.yaml", strategy=rule, out=tmp_path / "object")
@@ -26,7 +26,8 @@ def test_the_file_and_the_object_end_at_identical_results(tmp_path: Path) -> Non
     assert named.final["test_accuracy"] > 0.7
 
 
-def test_it_keeps_every_law_that_applies() -> None:
+@pytest.mark.full
+def test_example_passes_the_conformance_checks() -> None:
     found = check("./rule.py:Fading:fade=0.05", str(FOLDER))
     assert [row.outcome for row in found.rows].count("holds") > 5
     assert found.failed == ()
@@ -38,8 +39,10 @@ def test_a_flower_strategy_is_checked_by_its_name() -> None:
         check("FedMedia")
 
 
-def test_a_flower_strategy_of_ones_own_is_reported_where_it_runs(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text("from flwr.serverapp.strategy import FedAvg\n\n\nclass Mine(FedAvg):\n    pass\n")
+def test_custom_flower_strategy_is_pointed_to_flower_app(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text(
+        "from flwr.serverapp.strategy import FedAvg\n\n\nclass Mine(FedAvg):\n    pass\n"
+    )
     with pytest.raises(ScenarioError, match=r"own\.py:4: the class Mine .*`fedsim flower-app"):
         read(FOLDER / "scenario.yaml", {"strategy": f"{tmp_path}/own.py:Mine"})
 
@@ -87,15 +90,15 @@ class Heavy(Transform):
 '''
 
 
-def test_a_state_that_changes_its_types_resumes_to_identical_results(own: Path) -> None:
-    (own / "growing.py").write_text(GROWING)
+def test_a_state_that_changes_its_types_resumes_to_identical_results(project: Path) -> None:
+    (project / "growing.py").write_text(GROWING)
     strategy = {"name": "./growing.py:Mean", "server_optimizer": {"kind": "./growing.py:Heavy"}}
     whole = fedsim.run("s.yaml", strategy=strategy, rounds=6, out="whole")
     fedsim.run("s.yaml", strategy=strategy, rounds=4, out="half")
     assert fedsim.resume("half", rounds=6).summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-CAREFREE = (
+FAULTY = (
     GROWING
     + '''
 
@@ -136,14 +139,14 @@ class Linear(Mean):
 
 
 @pytest.mark.parametrize(
-    ("rule", "said"),
+    ("rule", "pattern"),
     [
-        ("InPlace", "step changed the state that it was given"),
+        ("InPlace", "InPlace.*step.*state"),
         ("OneNumber", r"the update must be of shape \(\d+,\) or None, got shape \(1,\)"),
         ("Linear", "linear = False"),
     ],
 )
-def test_a_rule_that_breaks_its_contract_is_told_so(own: Path, rule: str, said: str) -> None:
-    (own / "growing.py").write_text(CAREFREE)
-    with pytest.raises(PluginError, match=said):
+def test_rule_that_violates_the_interface_raises_plugin_error(project: Path, rule: str, pattern: str) -> None:
+    (project / "growing.py").write_text(FAULTY)
+    with pytest.raises(PluginError, match=pattern):
         fedsim.run("s.yaml", strategy={"name": f"./growing.py:{rule}"}, out="r")

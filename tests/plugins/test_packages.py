@@ -41,7 +41,7 @@ def write(folder: Path, files: Mapping[str, str]) -> Path:
     return folder
 
 
-def elsewhere(plugin_ref: PluginRef, expression: str, folder: Path) -> str:
+def evaluate_in_new_process(plugin_ref: PluginRef, expression: str, folder: Path) -> str:
     """Evaluate an expression of `thing` in another process, after deleting the plugin's folder."""
     sent = pickle.dumps(plugin_ref)
     shutil.rmtree(folder)
@@ -65,7 +65,7 @@ def proj(tmp_path: Path) -> Path:
     return write(tmp_path, files)
 
 
-def test_a_file_of_a_package_finds_its_neighbors_as_a_script_does(proj: Path) -> None:
+def test_file_reference_imports_siblings_like_a_script(proj: Path) -> None:
     near = resolve_reference("./proj/net.py:net", str(proj), "")
     assert near.target() == (8, 8, "1")
     assert sorted(near.files) == ["proj/__init__.py", "proj/net.py:net", "proj/parts.py"]
@@ -73,7 +73,7 @@ def test_a_file_of_a_package_finds_its_neighbors_as_a_script_does(proj: Path) ->
     assert resolve_reference("./proj/net.py:net", str(proj), "").target is near.target
 
 
-def test_a_module_of_a_package_finds_what_stands_beside_the_package(proj: Path) -> None:
+def test_module_reference_imports_from_beside_the_package(proj: Path) -> None:
     above = resolve_reference("proj.net:net", str(proj), "")
     assert above.target() == (99, 99, "1")
     assert sorted(above.files) == ["parts.py", "proj/__init__.py", "proj/net.py:net"]
@@ -81,7 +81,10 @@ def test_a_module_of_a_package_finds_what_stands_beside_the_package(proj: Path) 
 
 @pytest.mark.slow
 def test_neighbors_are_found_on_another_machine_too(proj: Path) -> None:
-    assert elsewhere(resolve_reference("./proj/net.py:net", str(proj), ""), "thing.target()", proj) == "(8, 8, '1')"
+    assert (
+        evaluate_in_new_process(resolve_reference("./proj/net.py:net", str(proj), ""), "thing.target()", proj)
+        == "(8, 8, '1')"
+    )
 
 
 @pytest.fixture
@@ -91,14 +94,17 @@ def registry(tmp_path: Path) -> Path:
     return write(tmp_path, files)
 
 
-@pytest.mark.parametrize("word", ["reg:widths", "./reg/__init__.py:widths"])
-def test_a_package_finds_its_own_modules_by_its_path(registry: Path, word: str) -> None:
-    assert resolve_reference(word, str(registry), "").target() == {"small": 4}
+@pytest.mark.parametrize("reference", ["reg:widths", "./reg/__init__.py:widths"])
+def test_a_package_finds_its_own_modules_by_its_path(registry: Path, reference: str) -> None:
+    assert resolve_reference(reference, str(registry), "").target() == {"small": 4}
 
 
 @pytest.mark.slow
 def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) -> None:
-    assert elsewhere(resolve_reference("reg:widths", str(registry), ""), "thing.target()", registry) == "{'small': 4}"
+    assert (
+        evaluate_in_new_process(resolve_reference("reg:widths", str(registry), ""), "thing.target()", registry)
+        == "{'small': 4}"
+    )
 
 
 @pytest.mark.parametrize(
@@ -110,7 +116,7 @@ def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) 
         "def f(kind): return __import__(f'nets.{kind}', globals(), None, ['WIDTH'], 1)",
     ],
 )
-def test_what_is_imported_by_a_name_that_the_code_puts_together_is_part_of_it(tmp_path: Path, text: str) -> None:
+def test_dynamically_imported_modules_are_part_of_the_plugin(tmp_path: Path, text: str) -> None:
     files = {"pkg/__init__.py": "", "pkg/make.py": f"from importlib import import_module\n{text}", "other.py": ""}
     write(tmp_path, {**files, "pkg/nets/small.py": "WIDTH = 4", "pkg/nets/more/large.py": "WIDTH = 9"})
     plugin_ref = resolve_reference("./pkg/make.py:f", str(tmp_path), "")
@@ -134,12 +140,12 @@ def f(kind):
 
 
 @pytest.mark.slow
-def test_import_module_finds_a_scripts_neighbors_as_import_does(tmp_path: Path) -> None:
+def test_import_module_finds_sibling_modules(tmp_path: Path) -> None:
     write(tmp_path, {"make.py": MAKE, "nets/small.py": "WIDTH = 4", "nets/large.py": "WIDTH = 9"})
     plugin_ref = resolve_reference("./make.py:f", str(tmp_path), "")
     assert plugin_ref.target("small") == (4, '"small"')
     assert "nets" not in sys.modules
-    assert elsewhere(plugin_ref, "thing.target('large')", tmp_path) == "(9, '\"large\"')"
+    assert evaluate_in_new_process(plugin_ref, "thing.target('large')", tmp_path) == "(9, '\"large\"')"
 
 
 @pytest.mark.slow
@@ -152,4 +158,4 @@ def test_an_imported_package_is_sent_whole(registry: Path, monkeypatch: pytest.M
     plugin_ref = resolve_object(importlib.import_module("plain").f)
     for name in ("plain", "plain.part"):
         sys.modules.pop(name)
-    assert elsewhere(plugin_ref, "thing.target()", registry) == "3"
+    assert evaluate_in_new_process(plugin_ref, "thing.target()", registry) == "3"

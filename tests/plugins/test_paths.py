@@ -71,10 +71,10 @@ PLACES = {
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_relative_path_starts_at_the_scenario(own: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
-    (own / "code_of_mine.py").write_text(CODE)
-    (own / "table.txt").write_text("the scenario's")
-    elsewhere = own / "elsewhere"
+def test_a_relative_path_starts_at_the_scenario(project: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+    (project / "code_of_mine.py").write_text(CODE)
+    (project / "table.txt").write_text("the scenario's")
+    elsewhere = project / "elsewhere"
     elsewhere.mkdir()
     (elsewhere / "table.txt").write_text("another one")
     monkeypatch.chdir(elsewhere)
@@ -106,15 +106,17 @@ def net(files: {kind}):
         ("Files", {"one": "table.txt"}),
     ],
 )
-def test_every_path_in_an_option_is_an_input(own: Path, kind: str, given: Any) -> None:
-    (own / "code_of_mine.py").write_text(NET.format(kind=kind))
-    (own / "table.txt").write_text("")
+def test_every_path_in_an_option_is_an_input(project: Path, kind: str, given: Any) -> None:
+    (project / "code_of_mine.py").write_text(NET.format(kind=kind))
+    (project / "table.txt").write_text("")
     model = load("s.yaml", [("model", {"name": "./code_of_mine.py:net", "files": given})])
-    assert str(own / "table.txt") in [one.path for one in read_inputs(model)]
-    assert repr(own / "table.txt") in repr(model.model.options()["files"])
+    assert str(project / "table.txt") in [one.path for one in read_inputs(model)]
+    assert repr(project / "table.txt") in repr(model.model.options()["files"])
 
 
-def test_in_a_checkout_only_what_is_inside_our_folders_is_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_files_inside_fedsim_folders_count_as_library_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for folder in ("fedsim", "strategies"):
         (tmp_path / folder).mkdir()
     (tmp_path / "fedsim" / "strategies").symlink_to(tmp_path / "strategies")

@@ -24,13 +24,11 @@ from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, t
 from fedsim.study.verify import verify
 
 
-def test_a_run_of_files_beside_the_scenario_equals_the_run_of_the_same_objects(
-    own: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_references_and_objects_give_identical_runs(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = list(sys.path)
     assert main(["run", "s.yaml", "--out", "files", "--quiet"]) == 0
     assert sys.path == path
-    monkeypatch.syspath_prepend(own)
+    monkeypatch.syspath_prepend(project)
     for name in ("data", "split", "net", "who", "rule", "helpers"):  # other tests may have left modules so called
         sys.modules.pop(name, None)
     modules = {name: importlib.import_module(name) for name in ("data", "split", "net", "who", "rule")}
@@ -59,13 +57,11 @@ def test_a_run_of_files_beside_the_scenario_equals_the_run_of_the_same_objects(
     assert run.summary["scenario_hash"] == before["scenario_hash"]
 
 
-def test_resume_and_verify_reject_by_the_name_of_a_file_that_changed(
-    own: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_resume_and_verify_name_a_changed_plugin_file(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     before = scenario_hash(load("s.yaml"))
     assert main(["run", "s.yaml", "--out", "r", "--quiet"]) == 0
     assert main(["verify", "r"]) == 0
-    helpers = own / "helpers.py"
+    helpers = project / "helpers.py"
     helpers.write_text(helpers.read_text().replace("float(", "2 * float("))
     assert scenario_hash(load("s.yaml")) != before
     capsys.readouterr()
@@ -75,7 +71,7 @@ def test_resume_and_verify_reject_by_the_name_of_a_file_that_changed(
     assert str(helpers) in capsys.readouterr().out
 
 
-def test_a_written_scenario_loads_back_equal_and_an_option_is_checked_like_a_built_ins(own: Path) -> None:
+def test_plugin_options_round_trip_and_are_validated(project: Path) -> None:
     scenario = load("s.yaml")
     assert from_dict(to_mapping(scenario), folder=scenario.folder) == scenario
     assert load("s.yaml", ["strategy.fade=0.5"]).strategy.fade == 0.5
@@ -85,19 +81,19 @@ def test_a_written_scenario_loads_back_equal_and_an_option_is_checked_like_a_bui
         load("s.yaml", ["strategy={name: ./rule.py:Fading, fad: 1}"])
 
 
-def test_an_infinite_default_is_written_and_read_again(own: Path) -> None:
-    (own / "rule.py").write_text((own / "rule.py").read_text().replace("= 0.01", '= float("inf")'))
+def test_an_infinite_default_is_written_and_read_again(project: Path) -> None:
+    (project / "rule.py").write_text((project / "rule.py").read_text().replace("= 0.01", '= float("inf")'))
     text = dump(load("s.yaml", ["strategy={name: ./rule.py:Fading}"]))
     for found in (text, text.replace(".inf", "!!float inf")):  # as earlier versions wrote it
-        (own / "again.yaml").write_text(found)
+        (project / "again.yaml").write_text(found)
         assert load("again.yaml").strategy.fade == float("inf")
 
 
-def test_a_module_under_two_references_is_imported_once_and_files_of_one_name_do_not_collide(own: Path) -> None:
-    (own / "other").mkdir()
-    (own / "other" / "helpers.py").write_text("def share(population, cohort):\n    return 1.0\n")
-    (own / "other" / "rule.py").write_text((own / "rule.py").read_text())
-    folder = str(own)
+def test_module_is_imported_once_and_equal_file_names_do_not_collide(project: Path) -> None:
+    (project / "other").mkdir()
+    (project / "other" / "helpers.py").write_text("def share(population, cohort):\n    return 1.0\n")
+    (project / "other" / "rule.py").write_text((project / "rule.py").read_text())
+    folder = str(project)
     one, again = (
         resolve_reference("./rule.py:Fading", folder, ""),
         resolve_reference("./other/../rule.py:share", folder, ""),
@@ -111,39 +107,39 @@ def test_a_module_under_two_references_is_imported_once_and_files_of_one_name_do
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
-def test_compare_takes_references_with_options(own: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_takes_references_with_options(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     chosen = "fedavg,./rule.py:Fading:fade=0.2,./rule.py:Fading"
     assert main(["compare", "s.yaml", "--strategies", chosen, "--seeds", "1", "--out", "c", "--quiet"]) == 0
     assert "./rule.py:Fading:fade=0.2" in capsys.readouterr().out
-    (own / "rule.py").write_text((own / "rule.py").read_text().replace("1 + self", "2 + self"))
+    (project / "rule.py").write_text((project / "rule.py").read_text().replace("1 + self", "2 + self"))
     assert main(["compare", "s.yaml", "--strategies", chosen, "--seeds", "1", "--out", "c", "--quiet"]) == 0
-    assert f": strategy.name: {own / 'rule.py'}" in capsys.readouterr().err
+    assert f": strategy.name: {project / 'rule.py'}" in capsys.readouterr().err
 
 
-def test_lists_and_the_schema_know_a_scenarios_references(own: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_and_schema_include_the_plugins_of_a_scenario(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "--with", "s.yaml"]) == 0
     shown = capsys.readouterr().out
-    assert f"./rule.py:Fading    Average, with steps that fade. ({own / 'rule.py'}:10)" in shown
+    assert f"./rule.py:Fading    Average, with steps that fade. ({project / 'rule.py'}:10)" in shown
     assert "./who.py:InTurn" in shown
     assert main(["schema", "--with", "s.yaml"]) == 0
     schema = Draft7Validator(json.loads(capsys.readouterr().out))
-    mapping = yaml.safe_load((own / "s.yaml").read_text())
+    mapping = yaml.safe_load((project / "s.yaml").read_text())
     assert schema.is_valid(mapping)
     assert Draft7Validator(json_schema()).is_valid(mapping)
     mapping["strategy"]["fade"] = -1
     assert not schema.is_valid(mapping)
 
 
-def test_a_package_registers_words_by_entry_points(own: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    installed = own / "site-packages"
+def test_package_registers_plugins_by_entry_points(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    installed = project / "site-packages"
     (installed / "steps-1.0.dist-info").mkdir(parents=True)
     (installed / "steps-1.0.dist-info" / "METADATA").write_text("Name: steps\nVersion: 1.0\n")
     (installed / "steps-1.0.dist-info" / "RECORD").write_text("steps/__init__.py,,\nsteps-1.0.dist-info/METADATA,,\n")
     entries = "[fedsim.strategies]\nsteps = steps:Fading\n"
     (installed / "steps-1.0.dist-info" / "entry_points.txt").write_text(entries)
     (installed / "steps").mkdir()
-    (installed / "steps" / "share.py").write_text((own / "helpers.py").read_text())
-    rule = (own / "rule.py").read_text().replace("from helpers", "from steps.share")
+    (installed / "steps" / "share.py").write_text((project / "helpers.py").read_text())
+    rule = (project / "rule.py").read_text().replace("from helpers", "from steps.share")
     (installed / "steps" / "__init__.py").write_text(rule)
     monkeypatch.syspath_prepend(installed)
     one = load("s.yaml", ["strategy={name: steps, fade: 0.05}"])
@@ -155,18 +151,19 @@ def test_a_package_registers_words_by_entry_points(own: Path, monkeypatch: pytes
         sys.modules.pop(name)
 
 
-def test_a_file_that_is_edited_between_reading_and_running_is_not_taken_for_what_runs(own: Path) -> None:
+def test_file_edited_between_loading_and_running_is_rejected(project: Path) -> None:
     scenario = load("s.yaml")
-    (own / "net.py").write_text((own / "net.py").read_text().replace("relu", "tanh"))
+    (project / "net.py").write_text((project / "net.py").read_text().replace("relu", "tanh"))
     with pytest.raises(ScenarioError, match=r"model\.name: .*net\.py: "):
         build(scenario)
     assert build(load("s.yaml")).scenario.model != scenario.model
 
 
 @pytest.mark.slow
-def test_another_machine_needs_no_file_of_the_driver(own: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+@pytest.mark.full
+def test_pickled_plugins_load_without_their_files(project: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     sent = pickle.dumps((load("s.yaml").model, load("s.yaml").strategy))
-    for file in own.glob("*.py"):
+    for file in project.glob("*.py"):
         file.unlink()
     script = (
         "import pickle, sys\nmodel, rule = pickle.load(sys.stdin.buffer)\n"
@@ -177,25 +174,25 @@ def test_another_machine_needs_no_file_of_the_driver(own: Path, tmp_path_factory
     assert done.stdout.decode().split()[:2] == ["12", "0.05"]
 
 
-def test_two_hosts_come_to_the_serial_results(own: Path, two_hosts: dict[str, Any]) -> None:
+def test_plugins_give_the_serial_results_on_two_hosts(project: Path, two_hosts: dict[str, Any]) -> None:
     assert main(["run", "s.yaml", "--out", "one", "--quiet"]) == 0
     assert main(["run", "s.yaml", "--out", "two", "--quiet", "--set", f"engine={json.dumps(two_hosts)}"]) == 0
     assert read_summary("one")["params_sha256"] == read_summary("two")["params_sha256"]
 
 
-def test_types_that_are_imported_for_a_checker_alone_are_any(own: Path) -> None:
+def test_annotations_imported_only_for_type_checking_become_any(project: Path) -> None:
     checked = "from __future__ import annotations\nfrom typing import TYPE_CHECKING\n"
     checked += "if TYPE_CHECKING:\n    from collections.abc import Mapping\n    from torch import Tensor\n"
-    net = (own / "net.py").read_text()
-    (own / "net.py").write_text(checked + net.replace("hidden: int = 16", "hidden: int = 16, first: Tensor = None"))
-    rule = (own / "rule.py").read_text()
-    (own / "rule.py").write_text(
+    net = (project / "net.py").read_text()
+    (project / "net.py").write_text(checked + net.replace("hidden: int = 16", "hidden: int = 16, first: Tensor = None"))
+    rule = (project / "rule.py").read_text()
+    (project / "rule.py").write_text(
         checked + rule.replace("    def start", "    table: Mapping | None = None\n\n    def start")
     )
-    scenario = load(own / "s.yaml", [("strategy.table", {"a": 1})])
+    scenario = load(project / "s.yaml", [("strategy.table", {"a": 1})])
     assert to_mapping(scenario)["strategy"]["table"] == {"a": 1}
     with pytest.raises(ScenarioError, match=r"model\.hidden: .*'x'"):
-        load(own / "s.yaml", ["model.hidden=x"])
+        load(project / "s.yaml", ["model.hidden=x"])
 
 
 LOOSE = """
@@ -250,7 +247,7 @@ class Same:
 """
 
 
-def test_what_takes_any_key_gets_those_that_the_section_has_not(tmp_path: Path) -> None:
+def test_kwargs_receive_the_unknown_keys_of_the_section(tmp_path: Path) -> None:
     (tmp_path / "any.py").write_text(LOOSE)
     scenario = {
         "name": "any-key",
@@ -272,7 +269,7 @@ def test_what_takes_any_key_gets_those_that_the_section_has_not(tmp_path: Path) 
     assert not verify(tmp_path / "run").differences
 
 
-def test_a_package_that_is_installed_meanwhile_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_installed_after_startup_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     os.utime(tmp_path, (0, 0))  # whatever the clock's grain, the folder changes later
     monkeypatch.syspath_prepend(tmp_path)
     assert "late" not in entry_points("fedsim.strategies")

@@ -69,7 +69,7 @@ class Counts:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> dict[str, Any]:
+def scenario(tmp_path: Path) -> dict[str, Any]:
     (tmp_path / "mine.py").write_text(CODE)
     return {
         "name": "mine",
@@ -81,12 +81,14 @@ def world(tmp_path: Path) -> dict[str, Any]:
     }
 
 
-def test_a_part_of_the_update_is_a_smaller_rate_and_a_custom_sink_hears_it(
-    world: dict[str, Any], tmp_path: Path
+def test_custom_optimizer_scales_the_update_and_custom_sink_gets_events(
+    scenario: dict[str, Any], tmp_path: Path
 ) -> None:
     server = {"name": "fedavg", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
-    part = fedsim.run(world | {"strategy": server, "metrics": {"sinks": ["./mine.py:Counts"]}}, out=tmp_path / "part")
-    rate = fedsim.run(world | {"strategy": {"name": "fedavg", "server_lr": 0.25}}, out=tmp_path / "rate")
+    part = fedsim.run(
+        scenario | {"strategy": server, "metrics": {"sinks": ["./mine.py:Counts"]}}, out=tmp_path / "part"
+    )
+    rate = fedsim.run(scenario | {"strategy": {"name": "fedavg", "server_lr": 0.25}}, out=tmp_path / "rate")
     assert part.summary["params_sha256"] == rate.summary["params_sha256"]
     assert part.summary["scenario_hash"] != rate.summary["scenario_hash"]
     assert len((tmp_path / "part" / "counted.txt").read_text()) > 3
@@ -100,34 +102,34 @@ def test_a_part_of_the_update_is_a_smaller_rate_and_a_custom_sink_hears_it(
         ({"name": "./mine.py:Mean", "correction": "feddyn"}, {"name": "fedavg", "correction": "feddyn"}),
     ],
 )
-def test_what_writes_in_place_writes_to_nothing_of_ours(
-    mine: dict[str, Any], ours: dict[str, Any], world: dict[str, Any], tmp_path: Path
+def test_plugins_that_write_in_place_do_not_corrupt_the_state(
+    mine: dict[str, Any], ours: dict[str, Any], scenario: dict[str, Any], tmp_path: Path
 ) -> None:
-    one, other = (fedsim.run(world | {"strategy": it}, out=tmp_path / str(n)) for n, it in enumerate((mine, ours)))
+    one, other = (fedsim.run(scenario | {"strategy": it}, out=tmp_path / str(n)) for n, it in enumerate((mine, ours)))
     assert one.summary["params_sha256"] == other.summary["params_sha256"]
 
 
-def test_an_object_inside_of_an_object_is_what_its_references_say(world: dict[str, Any], tmp_path: Path) -> None:
+def test_nested_objects_equal_their_references(scenario: dict[str, Any], tmp_path: Path) -> None:
     mean, part = (resolve_reference(f"./mine.py:{name}", str(tmp_path), "").target for name in ("Mean", "Part"))
     server = {"name": "./mine.py:Mean", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
-    written = read(world, {"strategy": server})
-    given = read(world, {"strategy": mean(server_optimizer=part(by=0.25))})
+    written = read(scenario, {"strategy": server})
+    given = read(scenario, {"strategy": mean(server_optimizer=part(by=0.25))})
     assert given.strategy.server_optimizer.by == 0.25
     assert scenario_hash(given) == scenario_hash(written)
     changed = read(given, {"strategy__server_optimizer__by": 0.5})
     assert changed.strategy.server_optimizer.by == 0.5
-    both = read(world, {"strategy": mean(server_optimizer=part()), "strategy__server_optimizer__by": 0.25})
+    both = read(scenario, {"strategy": mean(server_optimizer=part()), "strategy__server_optimizer__by": 0.25})
     assert both.strategy == given.strategy
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("given", "pattern"),
     [
         ({"kind": "./mine.py:Part", "bye": 1.0}, r"server_optimizer.bye: unknown key; did you mean 'by'\?"),
         ({"kind": "./mine.py:Counts"}, r"server_optimizer\.kind: .*Counts"),
         ({"kind": "./mine.py:Parts"}, r"did you mean 'Part'\?"),
     ],
 )
-def test_mistakes_are_reported(given: dict[str, Any], told: str, world: dict[str, Any]) -> None:
-    with pytest.raises(ScenarioError, match=told):
-        fedsim.run(world | {"strategy": {"name": "fedavg", "server_optimizer": given}})
+def test_invalid_server_optimizer_is_rejected(given: dict[str, Any], pattern: str, scenario: dict[str, Any]) -> None:
+    with pytest.raises(ScenarioError, match=pattern):
+        fedsim.run(scenario | {"strategy": {"name": "fedavg", "server_optimizer": given}})

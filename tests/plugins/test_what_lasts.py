@@ -9,6 +9,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
+from tests.strategies.cases import mark_full_except
 
 FORWARD = "return self.two(torch.relu(self.one(x.flatten(1))))"
 MODELS = {
@@ -32,30 +33,30 @@ MODELS = {
 HEAD = "import numpy as np\n\nDRAW = np.random.default_rng(0)\nSEEN = []\n"
 
 
-def forward(own: Path, text: str) -> None:
-    """Let the model of the folder answer by other lines, from its inputs."""
-    net = (own / "net.py").read_text()
+def replace_forward(project: Path, text: str) -> None:
+    """Replace the forward pass of the project's model with other code."""
+    net = (project / "net.py").read_text()
     assert FORWARD in net
     net = net.replace(FORWARD, text).replace("nn.Linear(hidden, num_classes)", "nn.Linear(5, num_classes)")
-    (own / "net.py").write_text(HEAD + net)
+    (project / "net.py").write_text(HEAD + net)
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_a_model_that_remembers_batches_is_rejected(own: Path, capsys: pytest.CaptureFixture[str], model: str) -> None:
-    text, said = MODELS[model]
-    forward(own, text)
+def test_model_with_hidden_state_is_rejected(project: Path, capsys: pytest.CaptureFixture[str], model: str) -> None:
+    text, pattern = MODELS[model]
+    replace_forward(project, text)
     assert main(["run", "s.yaml", "--out", "r", "--quiet"]) == 2
-    told = capsys.readouterr().err
-    assert re.search(said, told), told
+    message = capsys.readouterr().err
+    assert re.search(pattern, message), message
 
 
-def test_a_model_may_keep_what_the_last_batch_gave(own: Path) -> None:
-    forward(own, "self.seen = nn.functional.dropout(x.flatten(1), 0.5)\n        return self.two(self.seen)")
+def test_model_may_cache_the_last_batch(project: Path) -> None:
+    replace_forward(project, "self.seen = nn.functional.dropout(x.flatten(1), 0.5)\n        return self.two(self.seen)")
     assert fedsim.run("s.yaml", out="r").status == "completed"
 
 
-def test_a_loss_that_remembers_batches_is_rejected(own: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (own / "loss.py").write_text(
+def test_loss_with_hidden_state_is_rejected(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (project / "loss.py").write_text(
         "from torch.nn.functional import cross_entropy\n\n\n"
         "class Sharper:\n"
         "    def __init__(self):\n        self.seen = 0\n\n"
@@ -66,8 +67,8 @@ def test_a_loss_that_remembers_batches_is_rejected(own: Path, capsys: pytest.Cap
     assert re.search(r"\./loss\.py:Sharper .*self\.seen", capsys.readouterr().err)
 
 
-def test_a_loss_draws_by_keys_under_a_built_in_model_too(own: Path) -> None:
-    (own / "loss.py").write_text(
+def test_random_loss_is_reproducible_with_a_built_in_model(project: Path) -> None:
+    (project / "loss.py").write_text(
         "import torch\nfrom torch.nn.functional import cross_entropy\n\n\n"
         "def noisy(output, y):\n"
         "    y = torch.where(torch.rand(len(y)) < 0.3, 0, y)\n"
@@ -82,12 +83,12 @@ def test_a_loss_draws_by_keys_under_a_built_in_model_too(own: Path) -> None:
 
 
 def test_a_loss_that_broadcasts_is_rejected_though_the_first_targets_are_equal(
-    own: Path, capsys: pytest.CaptureFixture[str]
+    project: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (own / "loss.py").write_text("def rows(output, y):\n    return ((output - y) ** 2).mean(dim=1)\n")
-    data = (own / "data.py").read_text().replace('"y": y}', '"y": np.where(np.arange(300) < 290, 0.0, 0.5 + y)}')
-    (own / "data.py").write_text(data)
-    (own / "split.py").write_text(
+    (project / "loss.py").write_text("def rows(output, y):\n    return ((output - y) ** 2).mean(dim=1)\n")
+    data = (project / "data.py").read_text().replace('"y": y}', '"y": np.where(np.arange(300) < 290, 0.0, 0.5 + y)}')
+    (project / "data.py").write_text(data)
+    (project / "split.py").write_text(
         "def striped(labels, clients, seed, width=1):\n    return [k % clients for k in range(len(labels))]\n"
     )
     options = ["--set", "task.loss=./loss.py:rows", "--set", "model={name: linear-regression}"]
@@ -141,10 +142,10 @@ class Elsewhere(Sgd):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("work", ["Counts", "Hooks"])
+@pytest.mark.parametrize("work", mark_full_except(["Counts", "Hooks"], "Hooks"))
 @pytest.mark.usefixtures("quick_hosts")
-def test_what_work_leaves_on_the_module_is_gone_for_the_next_client(own: Path, work: str) -> None:
-    (own / "work.py").write_text(WORK)
+def test_changes_to_the_module_do_not_reach_the_next_client(project: Path, work: str) -> None:
+    (project / "work.py").write_text(WORK)
     runs = [
         fedsim.run("s.yaml", client={"work": f"./work.py:{work}", "lr": 0.1}, engine=engine, out=name)
         for name, engine in (
@@ -155,18 +156,18 @@ def test_what_work_leaves_on_the_module_is_gone_for_the_next_client(own: Path, w
     assert len({run.summary["params_sha256"] for run in runs}) == 1
 
 
-@pytest.mark.parametrize(("work", "said"), [("Tensors", "TABLE in work.py"), ("Elsewhere", "SEEN in helpers.py")])
-def test_work_that_changes_a_file_s_variables_is_rejected(
-    own: Path, capsys: pytest.CaptureFixture[str], work: str, said: str
+@pytest.mark.parametrize(("work", "pattern"), [("Tensors", "TABLE in work.py"), ("Elsewhere", "SEEN in helpers.py")])
+def test_training_that_changes_module_variables_is_rejected(
+    project: Path, capsys: pytest.CaptureFixture[str], work: str, pattern: str
 ) -> None:
-    (own / "work.py").write_text(WORK)
-    (own / "helpers.py").write_text((own / "helpers.py").read_text() + "\n\nSEEN = []\n")
+    (project / "work.py").write_text(WORK)
+    (project / "helpers.py").write_text((project / "helpers.py").read_text() + "\n\nSEEN = []\n")
     assert main(["run", "s.yaml", "--set", f"client.work=./work.py:{work}", "--out", "r", "--quiet"]) == 3
-    assert f"changed {said};" in capsys.readouterr().err
+    assert f"changed {pattern};" in capsys.readouterr().err
 
 
-def test_functions_made_anew_and_large_tables_are_no_memory(own: Path) -> None:
-    forward(own, "self.norm = lambda v: v / 2\n        return self.two(self.norm(x.flatten(1)))")
-    net = (own / "net.py").read_text().replace("SEEN = []", "WORDS = {str(k): k for k in range(50_000)}\nSEEN = []")
-    (own / "net.py").write_text(net)
+def test_recreated_functions_and_large_tables_are_not_hidden_state(project: Path) -> None:
+    replace_forward(project, "self.norm = lambda v: v / 2\n        return self.two(self.norm(x.flatten(1)))")
+    net = (project / "net.py").read_text().replace("SEEN = []", "WORDS = {str(k): k for k in range(50_000)}\nSEEN = []")
+    (project / "net.py").write_text(net)
     assert fedsim.run("s.yaml", out="r").status == "completed"

@@ -1,4 +1,4 @@
-"""Prescribed deltas through the real Flower strategy, real messages and real nodes: only the training is scripted."""
+"""Run a strategy on prescribed client updates, through the real server, messages and nodes."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ Deltas = Callable[[int, int], Sequence[float]]
 
 
 class ScriptedTrainer:
-    """Returns delta(round, client) whatever the parameters; one client a lane.
+    """A trainer that returns a prescribed update for each round and client, one client at a time.
 
-    What a correction adds to gradients is taken in two steps of rate 0.1, with half of the delta before each.
+    It imitates two local steps at a learning rate of 0.1, each of which also applies a correction's gradient shift.
     """
 
     carries = False
@@ -50,11 +50,11 @@ class ScriptedTrainer:
         for client in clients:
             delta = np.array([self.deltas(round, int(client))], np.float32)
             if given is not None:
-                beside = given(np.array([client]))
-                shift = 0.0 if beside.shift is None else 0.1 * beside.shift
-                away = delta / 2 - shift
-                delta = beside.rate * (delta - 2 * shift - 0.1 * beside.pull * away)
-                delta = (delta if beside.start is None else delta + beside.start - params).astype(np.float32)
+                adjustments = given(np.array([client]))
+                shift = 0.0 if adjustments.shift is None else 0.1 * adjustments.shift
+                halfway = delta / 2 - shift
+                delta = adjustments.rate * (delta - 2 * shift - 0.1 * adjustments.pull * halfway)
+                delta = (delta if adjustments.start is None else delta + adjustments.start - params).astype(np.float32)
             yield LaneResult(np.array([client]), delta, np.zeros(1), np.full(1, 2), np.ones(1, np.int64))
 
 
@@ -115,7 +115,7 @@ def population(
 
 def play(
     rule: Rule,
-    people: Population,
+    all_clients: Population,
     cohorts: Sequence[Sequence[int]],
     deltas: Deltas,
     *,
@@ -127,7 +127,7 @@ def play(
     """Return the parameters after each round, the strategy and the grid."""
     strategy = RuleStrategy(
         rule,
-        people,
+        all_clients,
         lambda round: np.array(cohorts[(round - 1) % len(cohorts)], np.int64),
         nodes,
         coarse=grid_options.get("dtype", "float32") != "float32",
@@ -139,16 +139,16 @@ def play(
 
 
 def advance(strategy: RuleStrategy, grid: NodeGrid, rounds: range) -> list[np.ndarray[Any, Any]]:
-    seen = []
+    trajectory = []
     for round in rounds:
         play_on(strategy, grid, round)
         assert strategy.state is not None
-        seen.append(strategy.state.params.copy())
-    return seen
+        trajectory.append(strategy.state.params.copy())
+    return trajectory
 
 
 def play_on(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
-    """Play one more round; return what it came to."""
+    """Run one more round and return its result."""
     assert strategy.state is not None
     model = arrays.record(params=strategy.state.params)
     messages = strategy.configure_train(round, model, ConfigRecord(), grid)
@@ -156,7 +156,7 @@ def play_on(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
 
 
 def from_table(table: Mapping[int, Mapping[int, float]]) -> Deltas:
-    """Read deltas off {round: {client: delta}} of scalars."""
+    """Return a function that looks up scalar updates in a table {round: {client: update}}."""
     return lambda round, client: [table[round][client]]
 
 

@@ -33,7 +33,7 @@ def show_participation(folder, **sections):
 
 
 @pytest.mark.slow
-def test_the_schedule_of_two_speeds_by_hand(tmp_path, capsys):
+def test_schedule_of_two_speeds_matches_a_hand_calculation(tmp_path, capsys):
     # In every five steps, client 0 arrives four times and client 1 once, with staleness 4. After the first five, one of
     # client 0's four updates has staleness 1.
     found = show_participation(tmp_path)

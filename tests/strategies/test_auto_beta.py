@@ -1,4 +1,4 @@
-"""`beta: auto`: the least variance by enumeration, the running means by hand, and where it may be used."""
+"""FedStale's `beta: auto`: its variance by enumeration, its moving averages by hand, and where it is accepted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .scripted import play, population
 N, D = 7, 3
 P = np.array([1.0, 0.3, 0.5, 0.9, 0.2, 0.7, 0.05])
 A = np.array([0.1, 0.2, 0.3, 0.15, 0.05, 0.12, 0.08])
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "auto",
     "rounds": 6,
     "data": {"dataset": "quadratic", "centers": [[0.0, 1.0], [4.0, -2.0], [1.0, 1.0]], "noise": 0.1},
@@ -46,9 +46,9 @@ MEMORIES = MEMORIES + 0.8 * DELTAS
 def expected(rule: FedStale) -> tuple[float, float, float]:
     """Return the variance of the update, and the means of the sums that auto learns from, over all 2^N cohorts."""
     state = replace(rule.start(np.zeros(D, np.float32), population(N, P.tolist(), A.tolist())), mean=A @ MEMORIES)
-    mean, square, learnt = np.zeros(D), 0.0, np.zeros(2)
+    mean, square, estimated = np.zeros(D), 0.0, np.zeros(2)
     for present in product([0, 1], repeat=N):
-        chance, clients = float(np.prod(np.where(present, P, 1 - P))), np.flatnonzero(present)
+        probability, clients = float(np.prod(np.where(present, P, 1 - P))), np.flatnonzero(present)
         sums, vectors = {}, {"delta": DELTAS[clients], "h": MEMORIES[clients]}
         for name, asked in rule.ask(state, Cohort(3, clients)).items():
             if isinstance(asked, Dot):
@@ -57,14 +57,14 @@ def expected(rule: FedStale) -> tuple[float, float, float]:
                 sums[name] = asked.fresh @ vectors["delta"] + (0 if asked.stale is None else asked.stale @ vectors["h"])
         _, update = rule.step(state, Cohort(3, clients), sums)
         assert update is not None
-        mean += chance * update
-        square += chance * float(update @ update)
+        mean += probability * update
+        square += probability * float(update @ update)
         if "product" in sums:
-            learnt += chance * np.array([sums["product"][0], sums["square"][0]])
-    return square - float(mean @ mean), learnt[0], learnt[1]
+            estimated += probability * np.array([sums["product"][0], sums["square"][0]])
+    return square - float(mean @ mean), estimated[0], estimated[1]
 
 
-def test_what_it_aims_at_is_the_least_variance_of_all_cohorts() -> None:
+def test_estimated_beta_minimizes_the_variance_over_all_cohorts() -> None:
     at = [expected(FedStale(beta=beta))[0] for beta in (0.0, 1.0, 2.0)]  # a parabola in beta
     curvature = at[0] - 2 * at[1] + at[2]
     least = (3 * at[0] - 4 * at[1] + at[2]) / (2 * curvature)
@@ -78,7 +78,7 @@ def test_what_it_aims_at_is_the_least_variance_of_all_cohorts() -> None:
         assert expected(FedStale(beta=least))[0] < expected(FedStale(beta=other))[0]
 
 
-def test_running_means_and_beta_follow_a_loop_written_elsewhere() -> None:
+def test_moving_averages_and_beta_match_a_reference_loop() -> None:
     rule = FedStale(beta="auto", beta_max=1.5)
     cohorts = [[0, 1, 4], [], [2, 1], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4, 5, 6], [1, 3], [0, 1, 2]]
     crowd = population(N, P.tolist(), A.tolist())
@@ -107,24 +107,24 @@ def test_running_means_and_beta_follow_a_loop_written_elsewhere() -> None:
     assert (auto.product, auto.square, auto.beta) == pytest.approx((top, bottom, beta), rel=1e-12)
 
 
-def test_it_starts_at_one_half_and_stays_where_nothing_can_be_learnt() -> None:
+def test_beta_starts_at_one_half_and_is_clipped() -> None:
     state = AutoBeta(0.0, 0.0, 0.5, True)
     assert state.advance(0.0, 0.0, 1.0).beta == 0.5
-    learnt = state.advance(3.0, 4.0, 1.0)
-    assert (learnt.product, learnt.square, learnt.beta) == pytest.approx((0.6, 0.8, 0.75))
-    assert learnt.advance(0.0, 0.0, 1.0).beta == pytest.approx(0.75)
+    estimated = state.advance(3.0, 4.0, 1.0)
+    assert (estimated.product, estimated.square, estimated.beta) == pytest.approx((0.6, 0.8, 0.75))
+    assert estimated.advance(0.0, 0.0, 1.0).beta == pytest.approx(0.75)
     assert state.advance(-3.0, 4.0, 1.0).beta == 0.0
     assert (state.advance(8.0, 4.0, 1.0).beta, state.advance(8.0, 4.0, 1.5).beta) == (1.0, 1.5)
 
 
-def test_certain_clients_leave_it_at_one_half() -> None:
+def test_beta_stays_at_one_half_under_full_participation() -> None:
     _, strategy, _ = play(FedStale(beta="auto"), population(3, [1.0] * 3), [[0, 1, 2]] * 4, noise, size=D)
     assert strategy.state is not None
     assert strategy.state.rule.auto.beta == 0.5
 
 
-def test_its_curve_is_a_metric_of_the_run(tmp_path: Path) -> None:
-    run = fedsim.run(WORLD, out=tmp_path / "run")
+def test_beta_is_reported_in_every_round(tmp_path: Path) -> None:
+    run = fedsim.run(SCENARIO, out=tmp_path / "run")
     beta = curve(run, "beta")
     assert (len(beta), beta.iloc[0]) == (6, 0.5)
     assert beta.nunique() > 2
@@ -133,35 +133,35 @@ def test_its_curve_is_a_metric_of_the_run(tmp_path: Path) -> None:
     assert "heuristics" not in run.summary
 
 
-def test_a_beta_that_is_given_has_no_curve(tmp_path: Path) -> None:
-    run = fedsim.run({**WORLD, "strategy": {"name": "fedstale", "beta": 1.7}}, out=tmp_path / "run")
+def test_fixed_beta_is_not_reported(tmp_path: Path) -> None:
+    run = fedsim.run({**SCENARIO, "strategy": {"name": "fedstale", "beta": 1.7}}, out=tmp_path / "run")
     assert curve(run, "beta").empty
 
 
 CHAIN = {"kind": "markov", "probabilities": 0.5, "activation": 0.2}
 
 
-def test_dependent_clients_are_rejected_unless_their_chances_are_listed(tmp_path: Path) -> None:
+def test_dependent_participation_is_rejected_unless_probabilities_are_listed(tmp_path: Path) -> None:
     for more in ({}, {"probabilities": "estimated"}):
-        for where in ({"strategy": WORLD["strategy"] | more}, {"compare": [WORLD["strategy"] | more]}):
+        for where in ({"strategy": SCENARIO["strategy"] | more}, {"compare": [SCENARIO["strategy"] | more]}):
             with pytest.raises(ScenarioError, match=r"beta: auto .* independent"):
-                from_dict({**WORLD, "participation": CHAIN, **where})
-    strategy = WORLD["strategy"] | {"probabilities": [0.5, 0.5, 0.5]}
-    run = fedsim.run({**WORLD, "participation": CHAIN, "strategy": strategy}, out=tmp_path / "run")
+                from_dict({**SCENARIO, "participation": CHAIN, **where})
+    strategy = SCENARIO["strategy"] | {"probabilities": [0.5, 0.5, 0.5]}
+    run = fedsim.run({**SCENARIO, "participation": CHAIN, "strategy": strategy}, out=tmp_path / "run")
     assert run.summary["heuristics"] == ["strategy.beta"]
     assert curve(run, "beta_heuristic").tolist() == [1.0] * 6
 
 
-def test_chances_that_are_listed_otherwise_or_estimated_are_a_heuristic(tmp_path: Path) -> None:
+def test_different_or_estimated_probabilities_make_beta_a_heuristic(tmp_path: Path) -> None:
     for number, (given, marked) in enumerate([([0.9, 0.5, 0.4], 0), ([0.9, 0.5, 0.3], 1), ("estimated", 1)]):
-        strategy = WORLD["strategy"] | {"probabilities": given}
-        run = fedsim.run({**WORLD, "strategy": strategy}, out=tmp_path / str(number))
+        strategy = SCENARIO["strategy"] | {"probabilities": given}
+        run = fedsim.run({**SCENARIO, "strategy": strategy}, out=tmp_path / str(number))
         assert curve(run, "beta_heuristic").tolist() == [marked] * 6
 
 
-def test_groups_of_coins_are_coins(tmp_path: Path) -> None:
+def test_groups_of_independent_clients_count_as_independent(tmp_path: Path) -> None:
     groups = [{"share": 0.5, "process": {"kind": "full"}}, {"share": 0.5, "process": CHAIN}]
-    world = {**WORLD, "participation": {"kind": "groups", "groups": groups}}
+    world = {**SCENARIO, "participation": {"kind": "groups", "groups": groups}}
     with pytest.raises(ScenarioError, match="of kind groups"):
         from_dict(world)
     groups[1]["process"] = {"kind": "bernoulli", "probabilities": 0.5}
@@ -169,13 +169,13 @@ def test_groups_of_coins_are_coins(tmp_path: Path) -> None:
     assert "heuristics" not in run.summary
 
 
-def test_a_bound_without_auto_is_rejected() -> None:
+def test_beta_max_with_a_fixed_beta_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.beta_max: "):
-        from_dict({**WORLD, "strategy": {"name": "fedstale", "beta": 0.5, "beta_max": 2}})
+        from_dict({**SCENARIO, "strategy": {"name": "fedstale", "beta": 0.5, "beta_max": 2}})
 
 
-def test_a_probe_measures_it_at_the_beta_of_the_round(tmp_path: Path) -> None:
-    run = fedsim.run({**WORLD, "probe": {"every": 6, "draws": 20, "betas": [0.0, 1.0]}}, out=tmp_path / "run")
+def test_probe_uses_the_beta_of_the_round(tmp_path: Path) -> None:
+    run = fedsim.run({**SCENARIO, "probe": {"every": 6, "draws": 20, "betas": [0.0, 1.0]}}, out=tmp_path / "run")
     probed = run.summary["probe"]["this"]
     both = [run.summary["probe"][f"fedstale_{beta}"]["variance_exact"] for beta in (0, 1)]
     assert 0 < probed["variance_exact"] < max(both)

@@ -17,7 +17,7 @@ from fedsim.core import Cohort, Correction, Rule, ScenarioError
 from fedsim.core.client_hooks import Before, Given, Trained
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.scenario import from_dict
-from fedsim.strategies import catalogue, corrections
+from fedsim.strategies import corrections
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
 from fedsim.strategies.corrections.fedadmm import FedADMM
 from fedsim.strategies.corrections.feddyn import FedDyn
@@ -29,20 +29,12 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.mifa import MIFA
 
-from .through_yaml import TWO
+from .cases import mark_full_except
+from .through_yaml import TWO, points
 
 
 def from_text(text: str, rounds: int) -> Any:
     return yaml.safe_load(f"{text}\nrounds: {rounds}\n")
-
-
-def way(text: str, rounds: int, folder: Path) -> list[float]:
-    """Return where the number is after each round of one run, from its checkpoints."""
-    file = folder / "s.yaml"
-    file.write_text(f"{text}\nrounds: {rounds}\ncheckpoint: {{every: 1, keep: {rounds}}}\n")
-    saved = sorted((fedsim.run(file, out=folder / "run").folder / "checkpoints").glob("round-*/state.npz"))
-    assert len(saved) == rounds
-    return [float(np.load(state)["progress.server.params"].item()) for state in saved]
 
 
 SERIAL = {"kind": "serial"}
@@ -58,32 +50,34 @@ TRACES: dict[str, list[float]] = {
     "{name: fedavg, correction: {name: mime-lite}}": [0.9801, 1.14084609, 1.35938852, 1.53045779, 1.74139337],
     "{name: fedavg, correction: {name: fedadmm}}": [0.64, 3.5056, 4.855456, 5.33625472, 5.28484672],
 }
-"""Where a number is after each round: f_i = k_i/2 (w - c_i)^2, k = (1, 3), c = (0, 4), two steps of 0.1 from 1."""
+"""The scalar model after each round: f_i = k_i/2 (w - c_i)^2, k = (1, 3), c = (0, 4), two steps of 0.1 from 1."""
 
 
 @pytest.mark.parametrize("strategy", TRACES)
-def test_a_trace_by_hand_comes_out_of_a_scenario(strategy: str, tmp_path: Path) -> None:
-    seen = way(f"{TWO}strategy: {strategy}\n", 5, tmp_path)
+def test_trajectory_matches_a_hand_calculation(strategy: str, tmp_path: Path) -> None:
+    seen = points(f"{TWO}strategy: {strategy}\n", 5, tmp_path)
     # FedADMM's clients remember models, so that float32 rounds once more
     assert seen == pytest.approx(TRACES[strategy], rel=2e-7 if "fedadmm" in strategy else 1e-7)
 
 
-COINS = 20
-"""A seed of which the coins fall tails, heads, tails, heads, heads."""
+SCAFFNEW_SEED = 20
+"""A seed with which Scaffnew communicates in rounds 2, 4 and 5."""
 
 
-def test_scaffnew_meets_when_a_coin_falls_heads(tmp_path: Path) -> None:
+def test_scaffnew_communicates_only_in_the_drawn_rounds(tmp_path: Path) -> None:
     world = TWO.replace("local_steps: 2", "local_steps: 1").partition("participation:")[0]
-    text = f"{world}participation: {{kind: full}}\nseed: {COINS}\nstrategy: {{name: scaffnew, probability: 0.5}}\n"
-    assert way(text, 5, tmp_path) == pytest.approx([1.4, 1.67, 1.936, 2.1485, 2.3188], rel=1e-7)
+    text = (
+        f"{world}participation: {{kind: full}}\nseed: {SCAFFNEW_SEED}\nstrategy: {{name: scaffnew, probability: 0.5}}\n"
+    )
+    assert points(text, 5, tmp_path) == pytest.approx([1.4, 1.67, 1.936, 2.1485, 2.3188], rel=1e-7)
     sent = fedsim.load(tmp_path / "run").query("metric == 'bytes_up'")["value"]
     assert (sent > 0).tolist() == [False, True, False, True, True]
 
 
-def test_under_an_uplink_clients_that_do_not_meet_send_nothing_and_the_first_meeting_is_whole(tmp_path: Path) -> None:
+def test_scaffnew_with_ef21_sends_its_first_update_uncompressed(tmp_path: Path) -> None:
     world = {
         "name": "coins",
-        "seed": COINS,
+        "seed": SCAFFNEW_SEED,
         "rounds": 2,
         "data": {"dataset": "quadratic", "centers": [[0.0, 3.0], [4.0, 1.0]]},
         "model": {"name": "point", "init": [1.0, 1.0]},
@@ -92,18 +86,18 @@ def test_under_an_uplink_clients_that_do_not_meet_send_nothing_and_the_first_mee
     }
     found = []
     for uplink in (None, {"codec": "topk", "k": 1, "feedback": "ef21"}):
-        told = fedsim.run(world, uplink=uplink, out=tmp_path / str(len(found))).rounds
-        found.append(told.query("metric in ('update_variance', 'bytes_up')")["value"].tolist())
+        metrics = fedsim.run(world, uplink=uplink, out=tmp_path / str(len(found))).rounds
+        found.append(metrics.query("metric in ('update_variance', 'bytes_up')")["value"].tolist())
     assert found[0] == found[1]
 
 
-def test_controls_are_as_worked_out_by_hand() -> None:
+def test_control_variates_match_a_hand_calculation() -> None:
     *_, last = play(FedAvg(correction=Scaffold()), Problem(), COHORTS)
     assert last.correction.mean[0] == pytest.approx(-0.38537134, abs=1e-8)
     assert last.memories["control"].ravel().tolist() == pytest.approx([2.84979552, -3.62053819], abs=1e-8)
 
 
-# --- where they end ------------------------------------------------------------------------------------------------
+# --- convergence ---------------------------------------------------------------------------------------------------
 
 EXACT: dict[str, Rule] = {
     "scaffold": FedAvg(correction=Scaffold()),
@@ -115,18 +109,18 @@ EXACT: dict[str, Rule] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", EXACT.values(), ids=EXACT.keys())
-def test_the_optimum_is_reached_whoever_comes(rule: Rule) -> None:
+@pytest.mark.parametrize("rule", mark_full_except(EXACT, "scaffold", "feddyn", "amplified"))
+def test_optimum_is_reached_under_partial_participation(rule: Rule) -> None:
     assert reaches_the_optimum(rule).holds
 
 
-def test_fedavg_stalls_elsewhere_even_with_everybody() -> None:
+def test_fedavg_misses_the_optimum_even_with_full_participation() -> None:
     *_, last = play(FedAvg(), Problem(), [[0, 1]] * 500)
     assert float(last.params[0]) == pytest.approx(2.914285714, abs=1e-9)
     assert not reaches_the_optimum(FedAvg()).holds
 
 
-def test_scaffnew_and_fedadmm_reach_it_where_their_papers_say() -> None:
+def test_scaffnew_and_fedadmm_reach_the_optimum_in_their_papers_settings() -> None:
     *_, met = play(FedAvg(correction=Scaffnew()), Problem(steps=1), [[0, 1]] * 1500)
     *_, whole = play(FedAvg(correction=FedADMM()), Problem(), [[0, 1]] * 1500)
     # eta = |S| / N keeps the model at the mean of what all clients have sent
@@ -135,7 +129,9 @@ def test_scaffnew_and_fedadmm_reach_it_where_their_papers_say() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("world", ["{kind: bernoulli, probabilities: 0.5}", "{kind: uniform, size: 1}"])
+@pytest.mark.parametrize(
+    "world", ["{kind: bernoulli, probabilities: 0.5}", pytest.param("{kind: uniform, size: 1}", marks=pytest.mark.full)]
+)
 def test_a_run_of_scaffold_ends_at_the_optimum_and_one_of_fedavg_does_not(world: str, tmp_path: Path) -> None:
     text = TWO.partition("participation:")[0] + f"participation: {world}\nseed: 5\n"
     ends = {}
@@ -148,7 +144,7 @@ def test_a_run_of_scaffold_ends_at_the_optimum_and_one_of_fedavg_does_not(world:
 
 
 @pytest.mark.parametrize(("strategy", "nesterov"), [("scaffold", False), ("amplified_scaffold", True)])
-def test_controls_are_gradients_under_momentum_too(strategy: str, nesterov: bool, tmp_path: Path) -> None:
+def test_control_variates_reach_the_optimum_with_momentum(strategy: str, nesterov: bool, tmp_path: Path) -> None:
     client = {"local_steps": 5, "lr": 0.02, "momentum": 0.9, "nesterov": nesterov}
     more = {"client": client, "participation": {"kind": "full"}, "strategy": {"name": strategy}, "engine": SERIAL}
     with np.load(fedsim.run(from_text(TWO, 80) | more, out=tmp_path / "run").folder / "params.npz") as params:
@@ -177,7 +173,7 @@ class DividesByCohort(Scaffold):
 
 @dataclass(frozen=True, kw_only=True)
 class NeverApplied(Scaffold):
-    """Controls are kept, and no gradient ever meets them."""
+    """Stores control variates, but never adds them to a gradient."""
 
     def begin(self, lane: Before) -> Given:
         return Given()
@@ -190,14 +186,15 @@ FAULTS: dict[str, tuple[Correction, set[str]]] = {
 }
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_wrong_scaffold_fails_its_laws_by_name(fault: str) -> None:
+@pytest.mark.parametrize("fault", mark_full_except(FAULTS, "adds c_i"))
+def test_wrong_scaffold_fails_the_expected_checks(fault: str) -> None:
     correction, broken = FAULTS[fault]
     verdicts = [law(FedAvg(correction=correction)) for law in CORRECTION_LAWS]
     assert {verdict.law for verdict in verdicts if not verdict.holds} == broken
 
 
-def test_with_one_client_a_round_only_the_mean_of_controls_tells_the_wrong_divisor() -> None:
+@pytest.mark.full
+def test_wrong_divisor_is_found_by_the_mean_check_although_it_converges() -> None:
     rule = FedAvg(correction=DividesByCohort())
     *_, last = play(rule, Problem(), draw_single_client_cohorts(1500, 2, 7))
     assert float(last.params[0]) == pytest.approx(3.0, abs=1e-9)
@@ -206,42 +203,41 @@ def test_with_one_client_a_round_only_the_mean_of_controls_tells_the_wrong_divis
     assert abs(float(last.params[0]) - 3.0) > 1e-3
 
 
-# --- laws of all ---------------------------------------------------------------------------------------------------
+# --- conformance checks --------------------------------------------------------------------------------------------
 
-RULES = {name: kind() for name, kind in catalogue().items() if issubclass(kind, Rule)}
 CORRECTIONS = {name: kind() for name, kind in corrections.catalogue().items()}
-COMPOSED: dict[str, Rule] = RULES | {
+COMPOSED: dict[str, Rule] = {
     f"{rule.name}-{name}": type(rule)(correction=correction)
     for rule in (FedAvg(), FedAU(), FedStale(), MIFA())
     for name, correction in CORRECTIONS.items()
 }
 
 
-@pytest.mark.parametrize("rule", COMPOSED.values(), ids=COMPOSED.keys())
-def test_every_rule_under_every_correction_keeps_the_laws_of_rules(rule: Rule) -> None:
+@pytest.mark.parametrize("rule", mark_full_except(COMPOSED, *(f"fedstale-{name}" for name in CORRECTIONS)))
+def test_rule_with_correction_passes_the_conformance_checks(rule: Rule) -> None:
     assert [verdict for law in LAWS if not (verdict := law(rule)).holds] == []
     assert [verdict for law in CORRECTION_LAWS[:2] if not (verdict := law(rule)).holds] == []
 
 
-NOTHING: dict[str, Correction] = {
+ZERO_STRENGTH: dict[str, Correction] = {
     "scaffold": Scaffold(strength=0.0),
     "feddyn": FedDyn(alpha=0.0),
     "mime-lite": MimeLite(beta=0.0),
 }
 
 
-@pytest.mark.parametrize("correction", NOTHING)
+@pytest.mark.parametrize("correction", ZERO_STRENGTH)
 @pytest.mark.parametrize("rule", [FedAvg(), FedAU(), FedStale(), MIFA()], ids=lambda rule: rule.name)
-def test_a_correction_of_no_strength_leaves_the_rule_its_bits(rule: Rule, correction: str) -> None:
+def test_correction_of_zero_strength_changes_nothing(rule: Rule, correction: str) -> None:
     alone, with_it = (
         list(play(one, Problem(), [*COHORTS, [], *COHORTS]))
-        for one in (rule, type(rule)(correction=NOTHING[correction]))
+        for one in (rule, type(rule)(correction=ZERO_STRENGTH[correction]))
     )
     assert [now.params.tobytes() for now in alone] == [now.params.tobytes() for now in with_it]
 
 
 @pytest.mark.parametrize("rule", [MIFA(correction=FedDyn()), FedAvg(correction=FedDyn())], ids=["mifa", "fedavg"])
-def test_nobody_moves_nothing_under_feddyn(rule: Rule) -> None:
+def test_feddyn_changes_nothing_in_an_empty_round(rule: Rule) -> None:
     *_, before, after = play(rule, Problem(), [[0], [1], [0, 1], []])
     assert after.params.tobytes() == before.params.tobytes()
     assert after.correction.h.tobytes() == before.correction.h.tobytes()
@@ -252,7 +248,7 @@ ZEROS = {name: np.zeros(1) for name in ("moved", "augmented", "gain")}
 
 
 @pytest.mark.parametrize("correction", [FedDyn(), FedADMM(), AmplifiedScaffold(factor=2.0)], ids=lambda one: one.name)
-def test_a_rule_that_waits_for_everybody_waits_under_a_correction(correction: Correction) -> None:
+def test_correction_does_not_move_the_model_while_the_rule_waits(correction: Correction) -> None:
     rule = MIFA(init="wait", correction=correction, server_weight_decay=0.1)
     assert len({now.params.tobytes() for now in play(rule, Problem(), [[0], [0], []])}) == 1
     last = [*play(rule, Problem(), [[0], [0], []])][-1]
@@ -261,14 +257,14 @@ def test_a_rule_that_waits_for_everybody_waits_under_a_correction(correction: Co
     assert len({now.params.tobytes() for now in play(rule, Problem(), [[0], [1]])}) == 2
 
 
-def test_a_client_comes_back_to_what_it_left_however_long_it_was_away() -> None:
+def test_control_variate_is_unchanged_while_its_client_is_absent() -> None:
     moments = list(play(FedAvg(correction=Scaffold()), Problem(), [[0], [1], [1], [], [1], [0]]))
     kept = {now.memories["control"][0].tobytes() for now in moments[1:6]}
     assert len(kept) == 1
     assert moments[6].memories["control"][0].tobytes() not in kept
 
 
-def test_the_amplified_mean_of_controls_is_the_same_summed_anew_wherever_a_period_stands() -> None:
+def test_amplified_scaffold_recomputes_its_mean_at_any_point_of_a_period() -> None:
     correction = AmplifiedScaffold(period=4)
     for now in play(FedAvg(correction=correction), Problem(), [*COHORTS, *COHORTS]):
         anew = correction.regrouped(now.correction, lambda name, weights, now=now: weights @ now.memories[name])
@@ -281,18 +277,18 @@ def test_scaffold_keeps_its_control_where_no_step_was_taken() -> None:
     assert Scaffold().remember(lane, trained)["control"].ravel().tolist() == [2.0, 2.0]
 
 
-# --- what is refused -----------------------------------------------------------------------------------------------
+# --- invalid settings ----------------------------------------------------------------------------------------------
 
 
-def refused(**changed: Any) -> list[str]:
+def list_errors(**changed: Any) -> list[str]:
     world = from_text(TWO, 3) | changed
     with pytest.raises(ScenarioError) as caught:
         from_dict(world)
     return str(caught.value).splitlines()
 
 
-def test_scaffnew_says_all_that_it_needs_at_once() -> None:
-    lines = refused(strategy={"name": "scaffnew"})
+def test_scaffnew_reports_all_unmet_requirements_at_once() -> None:
+    lines = list_errors(strategy={"name": "scaffnew"})
     assert any("client.local_steps" in line for line in lines)
     assert any("participation.kind" in line for line in lines)
 
@@ -313,26 +309,26 @@ PARTLY: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("key", PARTLY)
-def test_scaffnew_rejects_what_keeps_its_controls_from_summing_to_zero(key: str) -> None:
-    (line,) = refused(**{**ALL, "strategy": {"name": "scaffnew"}, **PARTLY[key]})
+def test_scaffnew_rejects_partial_participation_and_other_server_steps(key: str) -> None:
+    (line,) = list_errors(**{**ALL, "strategy": {"name": "scaffnew"}, **PARTLY[key]})
     assert f" {key}: " in line
 
 
 @pytest.mark.parametrize("rule", ["fedstale", "fedar", "fednova", "mimic", "fedau", "mifa"])
-def test_scaffnew_stands_under_rules_that_average_where_all_come(rule: str) -> None:
+def test_scaffnew_accepts_rules_that_average_under_full_participation(rule: str) -> None:
     from_dict(from_text(TWO, 3) | ALL | {"strategy": {"name": rule, "correction": {"name": "scaffnew"}}})
 
 
-def test_a_slip_in_a_correction_is_reported_with_what_was_meant() -> None:
-    (line,) = refused(strategy={"name": "fedavg", "correction": {"name": "scafold"}})
+def test_invalid_correction_is_reported_with_its_key() -> None:
+    (line,) = list_errors(strategy={"name": "fedavg", "correction": {"name": "scafold"}})
     assert "strategy.correction.name" in line
     assert "did you mean 'scaffold'?" in line
-    (line,) = refused(strategy={"name": "fedavg", "correction": {"name": "feddyn", "alpha": -1}})
+    (line,) = list_errors(strategy={"name": "fedavg", "correction": {"name": "feddyn", "alpha": -1}})
     assert "strategy.correction.alpha" in line
 
 
-def test_there_is_one_correction() -> None:
-    (line,) = refused(strategy={"name": "scaffold", "correction": {"name": "feddyn"}})
+def test_second_correction_is_rejected() -> None:
+    (line,) = list_errors(strategy={"name": "scaffold", "correction": {"name": "feddyn"}})
     assert "strategy.correction: " in line
 
 
@@ -367,10 +363,10 @@ class Pulled(Correction):
 '''
 
 
-def test_a_correction_of_ones_own_stands_by_reference(tmp_path: Path) -> None:
+def test_custom_correction_matches_a_reference_loop(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN)
     text = f"{TWO}strategy: {{name: fedavg, correction: {{name: './mine.py:Pulled', share: 0.5}}}}\n"
-    seen = way(text, 4, tmp_path)
+    seen = points(text, 4, tmp_path)
     x, ends = 1.0, {0: 0.0, 1: 0.0}
     for clients, there in zip(COHORTS, seen, strict=False):
         deltas = {}
@@ -385,7 +381,7 @@ def test_a_correction_of_ones_own_stands_by_reference(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["scaffold", "mime-lite"])
-def test_what_is_made_for_the_steps_of_sgd_rejects_others(name: str) -> None:
+def test_corrections_for_sgd_reject_other_optimizers(name: str) -> None:
     strategy = {"name": "fedavg", "correction": {"name": name}}
-    (line,) = refused(strategy=strategy, client={"local_steps": 2, "lr": 0.1, "optimizer": "adam"})
+    (line,) = list_errors(strategy=strategy, client={"local_steps": 2, "lr": 0.1, "optimizer": "adam"})
     assert f"client.optimizer: {name}" in line

@@ -17,15 +17,16 @@ from fedsim.optimizers.pacing import AdaptiveRates
 from fedsim.scenario import from_dict
 from fedsim.strategies.corrections.fedhyper import FedHyper, StartingRate
 
+from .cases import mark_full_except
 from .through_yaml import ONE, points
 
-CROWD, COHORT = Population(np.ones(1, np.int64), np.ones(1)), Cohort(1, np.array([0]))
+POPULATION, COHORT = Population(np.ones(1, np.int64), np.ones(1)), Cohort(1, np.array([0]))
 
 
-def after(*updates: list[float], bound: float = 3.0) -> float:
-    """Return the factor that goes down after some updates."""
+def factor_after(*updates: list[float], bound: float = 3.0) -> float:
+    """Return the learning rate factor that the server sends after some updates."""
     rule = FedHyper(bound=bound)
-    state = rule.start(np.zeros(2, np.float32), CROWD)
+    state = rule.start(np.zeros(2, np.float32), POPULATION)
     for update in updates:
         state, same = rule.step(state, COHORT, {}, np.array(update))
         assert same is not None
@@ -33,19 +34,19 @@ def after(*updates: list[float], bound: float = 3.0) -> float:
     return rule.order(state, COHORT).rate
 
 
-def test_the_first_update_and_orthogonal_ones_leave_the_rate() -> None:
-    assert after() == after([5.0, 0.0]) == after([5.0, 0.0], [0.0, -7.0]) == 1.0
+def test_first_and_orthogonal_updates_keep_the_rate() -> None:
+    assert factor_after() == factor_after([5.0, 0.0]) == factor_after([5.0, 0.0], [0.0, -7.0]) == 1.0
 
 
-def test_agreement_lengthens_and_a_turn_shortens_between_the_bounds() -> None:
-    assert after([1.0, 1.0], [0.5, 0.25]) == 1.75
-    assert after([9.0, 0.0], [9.0, 0.0]) == 3.0
-    assert after([9.0, 0.0], [-9.0, 0.0]) == 1 / 3
-    assert after([9.0, 0.0], [9.0, 0.0], bound=10.0) == 10.0
-    assert after([9.0, 0.0], [9.0, 0.0], bound=1.0) == 1.0
+def test_agreeing_updates_raise_the_rate_and_opposing_ones_lower_it() -> None:
+    assert factor_after([1.0, 1.0], [0.5, 0.25]) == 1.75
+    assert factor_after([9.0, 0.0], [9.0, 0.0]) == 3.0
+    assert factor_after([9.0, 0.0], [-9.0, 0.0]) == 1 / 3
+    assert factor_after([9.0, 0.0], [9.0, 0.0], bound=10.0) == 10.0
+    assert factor_after([9.0, 0.0], [9.0, 0.0], bound=1.0) == 1.0
 
 
-def test_a_round_that_moves_nothing_is_passed_over() -> None:
+def test_round_without_an_update_keeps_the_state() -> None:
     rule, state = FedHyper(), StartingRate(1.5, np.ones(2))
     assert rule.step(state, Cohort(2, np.zeros(0, np.int64)), {}, None) == (state, None)
     assert rule.step(state, COHORT, {}, None) == (state, None)
@@ -65,7 +66,7 @@ def test_the_rate_that_a_client_receives_changes_from_the_third_round_on(tmp_pat
 
 
 def steps(form: str, epsilon: float, rounds: int, bound: float = 3.0) -> list[float]:
-    """Return where w^2/2 leads from 1 in rounds of three steps of rate 0.1, by hand."""
+    """Compute the trajectory on w^2/2 from 1 with a plain loop, in rounds of three steps at a rate of 0.1."""
     w, b, last, before, found = 1.0, 1.0, 0.0, 0.0, []
     for _ in range(rounds):
         start, rate, old = w, b, None
@@ -82,8 +83,8 @@ def steps(form: str, epsilon: float, rounds: int, bound: float = 3.0) -> list[fl
 
 @pytest.mark.parametrize(("form", "epsilon"), [("cl", 0.2), ("cl", 0.0), ("both", 0.5)])
 def test_the_rate_of_each_step_follows_the_clients_gradients(form: str, epsilon: float, tmp_path: Path) -> None:
-    told = f"strategy: {{name: fedavg, correction: {{name: fedhyper, form: {form}, epsilon: {epsilon}}}}}"
-    seen = points(ONE.replace("local_steps: 1", "local_steps: 3") + told, 3, tmp_path)
+    text = f"strategy: {{name: fedavg, correction: {{name: fedhyper, form: {form}, epsilon: {epsilon}}}}}"
+    seen = points(ONE.replace("local_steps: 1", "local_steps: 3") + text, 3, tmp_path)
     assert seen == pytest.approx(steps(form, epsilon, 3), rel=1e-6)
     # by hand: steps of .1, .19 and .25561, as 1 + 1 (.9) = 1.9 and 1.9 + .9 (.729) = 2.5561
     assert seen[0] == pytest.approx(0.9 * 0.81 * 0.74439, rel=1e-6)
@@ -118,7 +119,7 @@ strategy: {{name: fedavg, correction: {{name: fedhyper, form: cl, step_rule: aut
     assert points(text, 3, tmp_path) == pytest.approx(wanted, rel=1e-5)
 
 
-def test_orthogonal_gradients_leave_the_rate_of_a_step_and_both_bounds_hold() -> None:
+def test_per_step_rate_follows_gradient_agreement_within_the_bounds() -> None:
     def rates(*gradients: list[float], last: Any = None) -> list[float]:
         pacing = AdaptiveRates(Pace(3.0, 0.2, last), 1.0)
         return [float(pacing.compute_factors([torch.tensor([one])])) for one in gradients]
@@ -130,30 +131,35 @@ def test_orthogonal_gradients_leave_the_rate_of_a_step_and_both_bounds_hold() ->
     assert rates([1.0, 0.0], [0.5, 0.0], last=np.array([1.0, 0.0])) == pytest.approx([1.0, 1.4])
 
 
-def test_the_last_update_goes_down_only_where_steps_look_at_it() -> None:
+def test_last_update_is_sent_only_if_the_step_rule_uses_it() -> None:
     state = StartingRate(1.0, np.ones(2))
     for form, epsilon, wanted in (("sl", None, []), ("cl", 0.0, []), ("cl", None, ["last"]), ("both", 0.1, ["last"])):
         assert [*FedHyper(form=form, epsilon=epsilon).order(state, COHORT).shared] == wanted
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [{}, {"optimizer": "adam"}, {"momentum": 0.5, "weight_decay": 0.01}])
+@pytest.mark.parametrize(
+    "optimizer",
+    mark_full_except(
+        {"sgd": {}, "adam": {"optimizer": "adam"}, "momentum": {"momentum": 0.5, "weight_decay": 0.01}}, "momentum"
+    ),
+)
 @pytest.mark.parametrize("step_rule", ["additive", "authors"])
 def test_kernels_agree_on_the_rate_of_each_step(step_rule: str, optimizer: dict[str, Any], tmp_path: Path) -> None:
-    """One after the other, and in a lane whose clients have unlike numbers of steps."""
+    """Compare clients that train one at a time with a batch whose clients take different numbers of steps."""
     correction = {"name": "fedhyper", "form": "both", "step_rule": step_rule}
     both = {"strategy": {"name": "fedavg", "correction": correction}, "rounds": 3}
     both["data"] = {"dataset": "digits", "clients": 7, "partition": {"kind": "dirichlet", "alpha": 0.5}}
     models = []
     for lane in (1, 7):
         client = {"local_epochs": 1, "batch_size": 32, "lr": 0.02, "lane": lane, **optimizer}
-        run = fedsim.run(WORLD | both | {"client": client}, out=tmp_path / str(lane))
+        run = fedsim.run(SCENARIO | both | {"client": client}, out=tmp_path / str(lane))
         with np.load(run.folder / "params.npz") as params:
             models.append(np.concatenate([params[name].ravel() for name in params]))
     np.testing.assert_allclose(*models, atol=2e-5)
 
 
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "fedhyper",
     "seed": 4,
     "rounds": 6,
@@ -168,18 +174,18 @@ WORLD: dict[str, Any] = {
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-def test_hosts_and_a_break_leave_the_bits(tmp_path: Path) -> None:
-    whole = fedsim.run(WORLD | {"engine": {"kind": "serial"}}, out=tmp_path / "whole")
-    fedsim.run(WORLD | {"rounds": 3, "engine": {"kind": "serial"}}, out=tmp_path / "part")
+def test_worker_processes_and_resuming_give_identical_results(tmp_path: Path) -> None:
+    whole = fedsim.run(SCENARIO | {"engine": {"kind": "serial"}}, out=tmp_path / "whole")
+    fedsim.run(SCENARIO | {"rounds": 3, "engine": {"kind": "serial"}}, out=tmp_path / "part")
     resumed = resume(tmp_path / "part", rounds=6)
-    hosts = fedsim.run(WORLD | {"engine": {"kind": "processes", "hosts": 2}}, out=tmp_path / "hosts")
-    plain = fedsim.run(WORLD | {"strategy": {"name": "fedavg"}}, out=tmp_path / "plain")
-    told = "params_sha256"
-    assert resumed.summary[told] == hosts.summary[told] == whole.summary[told] != plain.summary[told]
+    hosts = fedsim.run(SCENARIO | {"engine": {"kind": "processes", "hosts": 2}}, out=tmp_path / "hosts")
+    plain = fedsim.run(SCENARIO | {"strategy": {"name": "fedavg"}}, out=tmp_path / "plain")
+    key = "params_sha256"
+    assert resumed.summary[key] == hosts.summary[key] == whole.summary[key] != plain.summary[key]
 
 
-def test_memories_of_gradients_do_not_know_the_factor() -> None:
+def test_rescaled_stored_updates_are_rejected() -> None:
     strategy = {"name": "mifa", "correction": {"name": "fedhyper"}}
     with pytest.raises(ScenarioError, match=r"memory\.of: "):
-        from_dict(WORLD | {"strategy": strategy})
-    from_dict(WORLD | {"strategy": strategy, "memory": {"of": "update"}})
+        from_dict(SCENARIO | {"strategy": strategy})
+    from_dict(SCENARIO | {"strategy": strategy, "memory": {"of": "update"}})

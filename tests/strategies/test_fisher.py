@@ -29,7 +29,7 @@ LANE = Before(1, np.zeros(2), {}, np.zeros(2, bool), {}, {})
 
 
 def merged(x: Any, models: Any, information: Any, examples: Any = (1, 1), rule: Any = None) -> np.ndarray:
-    """Return where a round leads from x, when clients come back with these models and informations, in float64."""
+    """Return the model after one round from x, given the clients' models and Fisher information, in float64."""
     rule, x = rule or Fisher(), np.asarray(x, float)
     counts = np.array(examples)
     crowd = Population(counts, counts / counts.sum())
@@ -42,29 +42,29 @@ def merged(x: Any, models: Any, information: Any, examples: Any = (1, 1), rule: 
     return np.asarray(x + rule.step(state, cohort, sums)[1])
 
 
-def test_two_models_are_merged_as_by_hand() -> None:
+def test_merging_two_models_matches_a_hand_calculation() -> None:
     assert merged([0, 0], [(1, 4), (3, 0)], [(1, 3), (3, 1)]).tolist() == [2.5, 3.0]
     np.testing.assert_allclose(merged([7, -2], [(1, 4), (3, 0)], [(1, 3), (3, 1)]), [2.5, 3.0], rtol=1e-15)
 
 
 def test_equal_information_is_fedavg() -> None:
-    chance = np.random.default_rng(1)
-    models, same = chance.normal(size=(3, 5)), np.tile(chance.uniform(0.1, 9, size=5), (3, 1))
+    generator = np.random.default_rng(1)
+    models, same = generator.normal(size=(3, 5)), np.tile(generator.uniform(0.1, 9, size=5), (3, 1))
     plain = merged(np.zeros(5), models, same, (2, 3, 5), FedAvg(normalise="participants"))
     np.testing.assert_allclose(merged(np.zeros(5), models, same, (2, 3, 5)), plain, rtol=1e-14)
 
 
-def test_a_coordinate_that_nobody_knows_is_that_of_the_weighted_mean() -> None:
+def test_coordinate_without_information_uses_the_weighted_mean() -> None:
     found = merged([0, 0], [(1, 4), (3, 0)], [(0, 3), (0, 1)], (1, 3))
     assert found.tolist() == [0.25 * 1 + 0.75 * 3, (0.25 * 3 * 4) / (0.25 * 3 + 0.75 * 1)]
 
 
-def test_on_orthogonal_designs_it_is_the_pooled_least_squares() -> None:
-    chance = np.random.default_rng(2)
+def test_merging_equals_pooled_least_squares_on_orthogonal_designs() -> None:
+    generator = np.random.default_rng(2)
     counts, designs, targets, models, informations = [12, 20, 7], [], [], [], []
     for count in counts:
-        design = np.linalg.qr(chance.normal(size=(count, 4)))[0] * chance.uniform(0.5, 2, size=4)
-        target = chance.normal(size=count)
+        design = np.linalg.qr(generator.normal(size=(count, 4)))[0] * generator.uniform(0.5, 2, size=4)
+        target = generator.normal(size=count)
         square = (design**2).sum(axis=0)
         designs.append(design), targets.append(target)
         models.append(design.T @ target / square), informations.append(square / count)
@@ -91,7 +91,7 @@ def test_information_is_the_expectation_over_all_classes() -> None:
     torch.testing.assert_close(squares, torch.cat([x.square().sum(0).repeat(4), torch.full((4,), 6.0)]))
 
 
-def test_a_clients_information_does_not_depend_on_its_company() -> None:
+def test_fisher_information_does_not_depend_on_other_clients() -> None:
     data = Digits(clients=5).load(1, "")
     trainer = Trainer(Linear(), LocalWork(local_steps=1, lr=0.1), data, 1)
     start = trainer.create_initial_model()
@@ -135,22 +135,22 @@ DIGITS: dict[str, Any] = {
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-def test_hosts_and_a_break_leave_the_bits(tmp_path: Path) -> None:
+def test_worker_processes_and_resuming_give_identical_results(tmp_path: Path) -> None:
     whole = fedsim.run(DIGITS | {"engine": {"kind": "serial"}}, out=tmp_path / "whole")
     fedsim.run(DIGITS | {"rounds": 3, "engine": {"kind": "serial"}}, out=tmp_path / "part")
     resumed = resume(tmp_path / "part", rounds=6)
     hosts = fedsim.run(DIGITS | {"engine": {"kind": "processes", "hosts": 2}}, out=tmp_path / "hosts")
-    told = "params_sha256"
-    assert resumed.summary[told] == hosts.summary[told] == whole.summary[told]
+    key = "params_sha256"
+    assert resumed.summary[key] == hosts.summary[key] == whole.summary[key]
 
 
-def test_a_loss_that_is_no_likelihood_is_rejected() -> None:
+def test_loss_that_is_not_a_likelihood_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"task\.loss: fisher "):
         from_dict(DIGITS | {"task": {"loss": "huber"}, "data": {"dataset": "table", "path": "x.csv", "target": "y"}})
 
 
 @pytest.mark.parametrize("uplink", [{"codec": "randk", "k": 0.5}, {"codec": "float16"}])
-def test_sums_that_are_divided_are_not_coded_apart(uplink: dict[str, Any]) -> None:
+def test_lossy_compression_is_rejected(uplink: dict[str, Any]) -> None:
     with pytest.raises(ScenarioError, match=r"uplink\.codec: fisher "):
         from_dict(DIGITS | {"uplink": uplink})
     from_dict(DIGITS | {"uplink": {"codec": "topk", "k": 1.0}})

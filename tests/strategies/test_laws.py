@@ -26,6 +26,7 @@ from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedsteer import FedSteer
 from fedsim.strategies.fedvarp import FedVARP
 
+from .cases import mark_full_except
 from .scripted import advance, play, play_on, population
 
 N, D = 5, 7
@@ -55,8 +56,11 @@ LINEAR = {
     name: rule for name, rule in FORMS.items() if rule.linear and rule.corrected_by() is None and name not in PROXIMAL
 }
 EXTRAPOLATING = {"fedexp"}
-"""Rules whose steps are longer than FedAvg's also when everybody comes."""
+"""Rules whose steps are longer than FedAvg's even with full participation."""
 each_form = pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS.keys())
+some_forms = pytest.mark.parametrize(
+    "rule", mark_full_except(FORMS, "fedavg", "fedstale-auto", "fedsteer-2", "scaffold")
+)
 each_linear_form = pytest.mark.parametrize("rule", LINEAR.values(), ids=LINEAR.keys())
 
 
@@ -64,13 +68,13 @@ def noise(round: int, client: int) -> Any:
     return np.random.Generator(np.random.Philox(key=[round, client])).normal(size=D)
 
 
-def people(weights: Any = None) -> Population:
+def build_population(weights: Any = None) -> Population:
     return population(N, P, weights)
 
 
 @each_form
 def test_same_inputs_give_identical_results_and_inputs_stay_untouched(rule: Rule) -> None:
-    state = rule.start(np.ones(D, np.float32), people())
+    state = rule.start(np.ones(D, np.float32), build_population())
     cohort = Cohort(1, np.array([0, 2]))
     asked = rule.ask(state, cohort)
     vectors = {one.of: np.arange(2.0 * D).reshape(2, D) for one in asked.values()}
@@ -84,23 +88,25 @@ def test_same_inputs_give_identical_results_and_inputs_stay_untouched(rule: Rule
     assert all(np.array_equal(sums[k], before[1][k]) for k in sums)
 
 
-@each_form
+@some_forms
 def test_parameters_keep_their_shape_and_type_and_stay_finite_with_empty_cohorts(rule: Rule) -> None:
-    params, _, _ = play(rule, people(), COHORTS, noise, size=D)
+    params, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
     assert all(p.shape == (D,) and p.dtype == np.float32 and np.isfinite(p).all() for p in params)
 
 
-@each_form
+@some_forms
 def test_the_order_of_replies_changes_nothing(rule: Rule) -> None:
-    straight, _, _ = play(rule, people(), COHORTS, noise, size=D, nodes=3)
-    backwards, _, _ = play(rule, people(), COHORTS, noise, size=D, nodes=3, order=lambda replies: replies[::-1])
+    straight, _, _ = play(rule, build_population(), COHORTS, noise, size=D, nodes=3)
+    backwards, _, _ = play(
+        rule, build_population(), COHORTS, noise, size=D, nodes=3, order=lambda replies: replies[::-1]
+    )
     assert [p.tobytes() for p in straight] == [p.tobytes() for p in backwards]
 
 
 @each_form
-def test_two_rounds_and_two_more_are_four_through_the_encoded_state(rule: Rule) -> None:
-    whole, _, _ = play(rule, people(), COHORTS, noise, size=D)
-    first, strategy, grid = play(rule, people(), COHORTS[:3], noise, size=D)
+def test_restored_state_continues_with_identical_results(rule: Rule) -> None:
+    whole, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
+    first, strategy, grid = play(rule, build_population(), COHORTS[:3], noise, size=D)
     assert strategy.state is not None
     saved = {name: array.copy() for name, array in flatten(strategy.state).items()}
     fresh = copy.copy(strategy)
@@ -111,11 +117,11 @@ def test_two_rounds_and_two_more_are_four_through_the_encoded_state(rule: Rule) 
 
 
 @each_linear_form
-@pytest.mark.parametrize("weights", [None, A], ids=["uniform", "examples"])
-def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Rule, weights: Any) -> None:
-    if weights is not None and list(replace(rule, weights="examples").problems()):
-        return
-    crowd = people(weights)
+@pytest.mark.parametrize("weights", mark_full_except({"uniform": None, "examples": A}, "examples"))
+def test_linear_rule_moves_the_model_by_its_coefficients(rule: Rule, weights: Any) -> None:
+    if list(replace(rule, weights="examples").problems()):
+        weights = None  # This rule supports only uniform weights.
+    crowd = build_population(weights)
     plain = replace(rule, server_optimizer=None)
     _, strategy, grid = play(plain, crowd, [[]], noise, size=D)
     memories = np.zeros((N, D))
@@ -133,10 +139,12 @@ def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Ru
 
 
 @each_linear_form
-def test_coefficients_do_not_depend_on_how_long_the_vectors_are(rule: Rule) -> None:
+def test_coefficients_do_not_depend_on_the_model_size(rule: Rule) -> None:
     cohort = Cohort(1, np.array([0, 2]))
     short, long = (
-        compute_coefficients(rule, rule.start(np.zeros(size, np.float32), people(A)), cohort, people(A).weights)
+        compute_coefficients(
+            rule, rule.start(np.zeros(size, np.float32), build_population(A)), cohort, build_population(A).weights
+        )
         for size in (0, 100)
     )
     assert short.fresh.tobytes() == long.fresh.tobytes()
@@ -146,7 +154,7 @@ def test_coefficients_do_not_depend_on_how_long_the_vectors_are(rule: Rule) -> N
 ALL = [[0, 1, 2, 3, 4]]
 
 
-EVERYBODY = {
+LIKE_FEDAVG = {
     name: rule
     for name, rule in RULES.items()
     if getattr(rule.corrected_by(), "linear", True)
@@ -155,23 +163,23 @@ EVERYBODY = {
 }
 
 
-@pytest.mark.parametrize("rule", EVERYBODY.values(), ids=EVERYBODY.keys())
-def test_everybody_present_with_certainty_is_fedavg(rule: Rule) -> None:
+@pytest.mark.parametrize("rule", LIKE_FEDAVG.values(), ids=LIKE_FEDAVG.keys())
+def test_full_participation_equals_fedavg(rule: Rule) -> None:
     crowd = population(N, [1.0] * N)
     reference, _, _ = play(FedAvg(), crowd, ALL * 4, noise, size=D)
     params, _, _ = play(rule, crowd, ALL * 4, noise, size=D)
     np.testing.assert_allclose(params, reference, rtol=0, atol=1e-6)
 
 
-def test_fedstale_without_memory_is_fedavg_exactly() -> None:
-    one, _, _ = play(FedStale(beta=0.0), people(A), COHORTS, noise, size=D)
-    other, _, _ = play(FedAvg(normalise="inverse_probability"), people(A), COHORTS, noise, size=D)
+def test_fedstale_with_beta_zero_equals_fedavg() -> None:
+    one, _, _ = play(FedStale(beta=0.0), build_population(A), COHORTS, noise, size=D)
+    other, _, _ = play(FedAvg(normalise="inverse_probability"), build_population(A), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
-def test_fedstale_with_all_memory_is_fedvarp_exactly() -> None:
-    one, _, _ = play(FedStale(beta=1.0), people(A), COHORTS, noise, size=D)
-    other, _, _ = play(FedVARP(normalise="inverse_probability"), people(A), COHORTS, noise, size=D)
+def test_fedstale_with_beta_one_equals_fedvarp() -> None:
+    one, _, _ = play(FedStale(beta=1.0), build_population(A), COHORTS, noise, size=D)
+    other, _, _ = play(FedVARP(normalise="inverse_probability"), build_population(A), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
@@ -183,14 +191,14 @@ def test_the_two_forms_of_fedvarp_agree_at_a_fixed_cohort_size_and_equal_probabi
     np.testing.assert_allclose(one, other, rtol=0, atol=1e-6)
 
 
-def test_fedau_cut_off_at_one_is_fedavg_over_the_population_exactly() -> None:
-    one, _, _ = play(FedAU(cutoff=1), people(), COHORTS, noise, size=D)
-    other, _, _ = play(FedAvg(normalise="population"), people(), COHORTS, noise, size=D)
+def test_fedau_with_cutoff_one_equals_fedavg_over_the_population() -> None:
+    one, _, _ = play(FedAU(cutoff=1), build_population(), COHORTS, noise, size=D)
+    other, _, _ = play(FedAvg(normalise="population"), build_population(), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
 def test_fedau_weights_stay_one_at_full_participation() -> None:
-    _, strategy, _ = play(FedAU(), people(), ALL * 5, noise, size=D)
+    _, strategy, _ = play(FedAU(), build_population(), ALL * 5, noise, size=D)
     assert strategy.state is not None
     assert strategy.state.rule.weight.tolist() == [1.0] * N
 
@@ -198,23 +206,24 @@ def test_fedau_weights_stay_one_at_full_participation() -> None:
 def test_one_step_is_linear_in_beta() -> None:
     at = {}
     for beta in (0.0, 0.5, 1.0):
-        params, _, _ = play(FedStale(beta=beta), people(), [ALL[0]], noise, size=D)
-        second, _, _ = play(FedStale(beta=beta), people(), [ALL[0], [1, 2]], noise, size=D)
+        params, _, _ = play(FedStale(beta=beta), build_population(), [ALL[0]], noise, size=D)
+        second, _, _ = play(FedStale(beta=beta), build_population(), [ALL[0], [1, 2]], noise, size=D)
         at[beta] = second[1].astype(np.float64) - params[0]
     np.testing.assert_allclose(at[0.5], 0.5 * (at[0.0] + at[1.0]), atol=1e-6)
 
 
 def test_the_first_round_does_not_depend_on_beta() -> None:
     first = {
-        beta: play(FedStale(beta=beta), people(), [[0, 2]], noise, size=D)[0][0].tobytes() for beta in (0.0, 0.4, 1.0)
+        beta: play(FedStale(beta=beta), build_population(), [[0, 2]], noise, size=D)[0][0].tobytes()
+        for beta in (0.0, 0.4, 1.0)
     }
     assert len(set(first.values())) == 1
 
 
-def test_a_client_that_always_comes_cancels_its_own_memory() -> None:
+def test_stored_update_of_an_always_present_client_cancels() -> None:
     rule = FedStale(beta=1.0)
-    state = rule.start(np.zeros(1, np.float32), people())
-    used = compute_coefficients(rule, state, Cohort(2, np.array([0, 1])), people().weights)
+    state = rule.start(np.zeros(1, np.float32), build_population())
+    used = compute_coefficients(rule, state, Cohort(2, np.array([0, 1])), build_population().weights)
     assert used.stale is not None
     assert used.stale[0] == 0.0
 
@@ -238,7 +247,7 @@ def within(value: float, bound: Any) -> bool:
     return bool(low <= value <= high and getattr(bound, "gt", -np.inf) < value < getattr(bound, "lt", np.inf))
 
 
-def moved(config: Any) -> Iterator[tuple[str, Any]]:
+def vary_options(config: Any) -> Iterator[tuple[str, Any]]:
     """Yield a config with one numeric option moved within its bounds, by the option's name; nested ones too."""
     hints = get_type_hints(type(config), include_extras=True)
     for option in fields(config):
@@ -249,43 +258,45 @@ def moved(config: Any) -> Iterator[tuple[str, Any]]:
                 if other != value and all(within(other, bound) for bound in bounds):
                     yield option.name, replace(config, **{option.name: other})
         if is_dataclass(value):
-            for name, inner in moved(value):
+            for name, inner in vary_options(value):
                 yield f"{option.name}.{name}", replace(config, **{option.name: inner})
 
 
-def dead(forms: Iterable[Rule]) -> set[str]:
+def find_unused_options(forms: Iterable[Rule]) -> set[str]:
     """Return the numeric options that move the result of none of these forms of a rule."""
     options, alive = set(), set()
     for rule in forms:
-        reference, _, _ = play(rule, people(), COHORTS, noise, size=D)
-        for name, other in moved(rule):
+        reference, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
+        for name, other in vary_options(rule):
             options.add(name)
             if name not in alive:
-                params, _, _ = play(other, people(), COHORTS, noise, size=D)
+                params, _, _ = play(other, build_population(), COHORTS, noise, size=D)
                 alive |= {name} if params[-1].tobytes() != reference[-1].tobytes() else set()
     assert "server_lr" in options
     return options - alive
 
 
-AROUND = {"server_noise", "dp_delta", "staleness.exponent"}
+INACTIVE_OPTIONS = {"server_noise", "dp_delta", "staleness.exponent"}
 """Options that have no effect in these synchronous rounds. test_server_noise.py and tests/buffered check them."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [type(rule) for rule in RULES.values()], ids=RULES.keys())
-def test_every_numeric_option_moves_the_result(kind: type[Rule]) -> None:
-    assert dead(rule for rule in FORMS.values() if type(rule) is kind) - AROUND == set()
+@pytest.mark.parametrize(
+    "kind", mark_full_except({name: type(rule) for name, rule in RULES.items()}, "fedstale", "fedau")
+)
+def test_every_numeric_option_changes_the_result(kind: type[Rule]) -> None:
+    assert find_unused_options(rule for rule in FORMS.values() if type(rule) is kind) - INACTIVE_OPTIONS == set()
 
 
 @dataclass(frozen=True, kw_only=True)
 class Careless(FedAvg):
-    """FedAvg with an option that nobody reads."""
+    """FedAvg with an option that has no effect."""
 
     trim: Annotated[float, Ge(0), Le(1)] = 0.1
 
 
-def test_an_option_that_nobody_reads_is_found() -> None:
-    assert dead([Careless()]) - AROUND == {"trim"}
+def test_unused_option_is_detected() -> None:
+    assert find_unused_options([Careless()]) - INACTIVE_OPTIONS == {"trim"}
 
 
 # --- exact enumeration of all 2^N cohorts: nothing sampled --------------------------------------------------------
@@ -311,16 +322,16 @@ def test_mean_and_variance_over_all_cohorts_equal_the_formulas(rule: Rule) -> No
     mean, square = np.zeros(D), 0.0
     for present in product([0, 1], repeat=N):
         clients = np.flatnonzero(present)
-        chance = float(np.prod(np.where(present, p, 1 - p)))
+        probability = float(np.prod(np.where(present, p, 1 - p)))
         cohort = Cohort(3, clients)
         sums = {
             name: asked.fresh @ deltas[clients] + (0 if asked.stale is None else asked.stale @ memories[clients])
             for name, asked in rule.ask(state, cohort).items()
         }
         _, update = rule.step(state, cohort, sums)
-        moved = np.zeros(D) if update is None else update
-        mean += chance * moved
-        square += chance * float(moved @ moved)
+        update_or_zero = np.zeros(D) if update is None else update
+        mean += probability * update_or_zero
+        square += probability * float(update_or_zero @ update_or_zero)
     target = a @ deltas
     np.testing.assert_allclose(mean, target, rtol=0, atol=1e-12)
     corrected = deltas - beta * memories
@@ -328,7 +339,7 @@ def test_mean_and_variance_over_all_cohorts_equal_the_formulas(rule: Rule) -> No
     assert square - float(mean @ mean) == pytest.approx(formula, abs=1e-12, rel=1e-12)
 
 
-def test_using_the_new_memory_too_early_would_be_seen() -> None:
+def test_fedstale_uses_the_mean_from_before_the_round() -> None:
     # with p < 1, H updated before it is used changes the update: the rule must use the old one
     rule = FedStale(beta=1.0)
     crowd = population(2, (0.5, 0.5))

@@ -18,6 +18,7 @@ from fedsim.strategies.fednova import FedNova
 from fedsim.strategies.mifa import MIFA
 from fedsim.strategies.mimic import MimiC
 
+from .cases import mark_full_except
 from .scripted import from_table, play, population
 from .through_yaml import TWO, points
 
@@ -29,7 +30,7 @@ def noise(round: int, client: int) -> Any:
     return np.random.Generator(np.random.Philox(key=[round, client])).normal(size=D)
 
 
-def moved(rule: Any, crowd: Population | None = None, **more: Any) -> list[Any]:
+def run_rule(rule: Any, crowd: Population | None = None, **more: Any) -> list[Any]:
     return play(rule, crowd or population(N), COHORTS, noise, size=D, **more)[0]
 
 
@@ -42,25 +43,23 @@ def moved(rule: Any, crowd: Population | None = None, **more: Any) -> list[Any]:
         ("{name: fedar}", (0.87333333, 1.87306667, 2.23749333, 2.31565618, 2.52517652)),
     ],
 )
-def test_two_clients_move_a_number_as_computed_elsewhere(
-    strategy: str, after: tuple[float, ...], tmp_path: Path
-) -> None:
+def test_trajectory_matches_reference_values(strategy: str, after: tuple[float, ...], tmp_path: Path) -> None:
     assert points(f"{TWO}\nstrategy: {strategy}", 5, tmp_path) == pytest.approx(after, rel=1e-7)
 
 
-def test_fedar_without_forgetting_is_mifa() -> None:
+def test_fedar_with_gamma_one_equals_mifa() -> None:
     weights = [0.1, 0.2, 0.3, 0.15, 0.25]
-    one, other = (moved(rule, population(N, weights=weights)) for rule in (FedAR(gamma=1.0), MIFA()))
+    one, other = (run_rule(rule, population(N, weights=weights)) for rule in (FedAR(gamma=1.0), MIFA()))
     np.testing.assert_allclose(one, other, rtol=0, atol=1e-6)
 
 
-def test_fedar_counts_who_never_came_as_old_as_the_run() -> None:
+def test_fedar_ages_clients_that_never_participated() -> None:
     # one of two clients comes once: 1 * d / (1 + 1/2), then 1/2 d / (1/2 + 1/4), then 1/4 d / (1/4 + 1/8): 2/3 d each
     params, _, _ = play(FedAR(gamma=0.5), population(2), [[0], [], []], from_table({1: {0: 3.0}}))
     assert [float(p[0]) for p in params] == pytest.approx([2, 4, 6], rel=1e-6)
 
 
-def test_fedar_goes_on_however_long_nobody_comes() -> None:
+def test_fedar_weights_do_not_underflow_in_many_empty_rounds() -> None:
     params, _, _ = play(FedAR(gamma=0.01), population(2), [[0], *[[]] * 200], from_table({1: {0: 3.0}}))
     assert float(params[-1][0]) == pytest.approx(201 * 3 / 1.01, rel=1e-5)
 
@@ -71,14 +70,14 @@ def steps(*counts: int) -> Population:
 
 
 def test_equal_steps_make_fednova_fedavg_exactly() -> None:
-    one, other = moved(FedNova(), steps(3, 3, 3, 3, 3)), moved(FedAvg(), steps(3, 3, 3, 3, 3))
+    one, other = run_rule(FedNova(), steps(3, 3, 3, 3, 3)), run_rule(FedAvg(), steps(3, 3, 3, 3, 3))
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
 def test_fednova_is_the_papers_formula_under_unequal_steps() -> None:
     crowd, x = steps(1, 4, 2, 7, 3), np.zeros(D)
     assert crowd.steps is not None
-    found = moved(FedNova(), crowd)
+    found = run_rule(FedNova(), crowd)
     for round, cohort in enumerate(COHORTS, start=1):
         if cohort:
             p, tau = crowd.weights[cohort] / crowd.weights[cohort].sum(), crowd.steps[cohort]
@@ -86,7 +85,7 @@ def test_fednova_is_the_papers_formula_under_unequal_steps() -> None:
         np.testing.assert_allclose(found[round - 1], x, rtol=0, atol=1e-6)
 
 
-def test_fednova_ends_at_the_optimum_where_fedavg_follows_who_does_more_steps(tmp_path: Path) -> None:
+def test_fednova_uses_the_step_counts_of_the_scenario(tmp_path: Path) -> None:
     ends = {}
     x = np.zeros((40, 1), np.float32)
     y, owner = np.zeros(40, np.int64), np.repeat([0, 1], [4, 36])
@@ -113,7 +112,7 @@ def test_equal_deltas_make_fedexp_fedavg() -> None:
 
 
 def test_fedexp_is_the_papers_formula() -> None:
-    x, found, longer = np.zeros(D), moved(FedExP(eps=0.01)), 0
+    x, found, longer = np.zeros(D), run_rule(FedExP(eps=0.01)), 0
     for round, cohort in enumerate(COHORTS, start=1):
         if cohort:
             deltas = np.array([np.float32(noise(round, i)) for i in cohort], np.float64)
@@ -124,7 +123,7 @@ def test_fedexp_is_the_papers_formula() -> None:
     assert longer > 1
 
 
-def test_mimic_moves_as_worked_out_by_hand() -> None:
+def test_mimic_matches_a_hand_calculation() -> None:
     # round 1 {0, 1}: v = (2 + 4)/2 = 3, c = (3 - 2, 3 - 4) = (1, -1); round 2 {0}: v = 3 + 1 = 4, c_0 = 4 - 3 = 1
     # round 3 {0, 1, 2}: v = [(2 + 1) + (5 - 1) + 8]/3 = 5, c = (3, 0, -3); round 4 none; round 5 {2}: v = 7 - 3 = 4
     table = from_table({1: {0: 2, 1: 4}, 2: {0: 3}, 3: {0: 2, 1: 5, 2: 8}, 5: {2: 7}})
@@ -135,7 +134,7 @@ def test_mimic_moves_as_worked_out_by_hand() -> None:
 
 
 def test_mimic_is_the_papers_recurrence_of_corrections() -> None:
-    corrections, x, found = np.zeros((N, D)), np.zeros(D), moved(MimiC())
+    corrections, x, found = np.zeros((N, D)), np.zeros(D), run_rule(MimiC())
     for round, cohort in enumerate(COHORTS, start=1):
         if cohort:
             deltas = np.array([np.float32(noise(round, i)) for i in cohort], np.float64)
@@ -145,13 +144,13 @@ def test_mimic_is_the_papers_recurrence_of_corrections() -> None:
 
 
 @pytest.mark.parametrize("rule", [FedAR(), FedNova(), FedExP(), MimiC()], ids=["fedar", "fednova", "fedexp", "mimic"])
-def test_nodes_change_no_more_than_the_order_of_float64_sums(rule: Any) -> None:
-    one, other = moved(rule, nodes=1), moved(rule, nodes=3)
+def test_number_of_nodes_changes_only_rounding(rule: Any) -> None:
+    one, other = run_rule(rule, nodes=1), run_rule(rule, nodes=3)
     np.testing.assert_allclose(one, other, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("strategy", ["fedar", "fednova", "fedexp", "mimic"])
-def test_a_run_that_is_taken_up_again_ends_with_identical_results(strategy: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("strategy", mark_full_except(["fedar", "fednova", "fedexp", "mimic"], "mimic"))
+def test_resumed_run_gives_identical_results(strategy: str, tmp_path: Path) -> None:
     scenario = {
         "name": "resumed",
         "rounds": 6,

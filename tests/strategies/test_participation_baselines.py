@@ -18,6 +18,7 @@ from fedsim.strategies.fedpbc import FedPBC
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedsteer import FedSteer, pursue_matches
 
+from .cases import mark_full_except
 from .scripted import population
 from .through_yaml import TWO, points
 
@@ -41,7 +42,6 @@ DIGITS = {
     "on_client_error": "drop",
     "engine": {"kind": "serial", "nodes": 3},
 }
-each_strategy = pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=STRATEGIES)
 
 
 def read_params(run):
@@ -78,7 +78,7 @@ def build_steer_scenario(**strategy):
         ),
     ],
 )
-def test_traces_through_a_scenario_file(tmp_path, strategy, expected):
+def test_trajectory_matches_reference_values(tmp_path, strategy, expected):
     assert points(f"{TWO}strategy: {strategy}", 5, tmp_path) == pytest.approx(expected, abs=1e-6)
 
 
@@ -91,7 +91,7 @@ def test_the_mean_of_the_clients_models_under_fedpbc():
     assert means == pytest.approx([1.67, 1.9679, 2.089247, 2.37801055, 2.45599158], abs=1e-8)
 
 
-def test_the_last_betas_of_the_trace():
+def test_per_client_betas_match_reference_values():
     rule = FedStale(beta="per_client", probabilities=(0.8, 0.6))
     *_, last = play(rule, Problem(), [[0], [1], [0, 1], [0], [0, 1]])
     assert last.rule.betas == pytest.approx([1.0, 0.83037086], abs=1e-8)
@@ -169,6 +169,7 @@ def test_the_bias_of_fedsteer_over_all_cohorts(refit):
     np.testing.assert_allclose(mean - a @ deltas, bias, atol=1e-12)
 
 
+@pytest.mark.full
 def test_the_probe_shows_the_bias_of_refitting_before_the_step(tmp_path):
     world = {"kind": "bernoulli", "probabilities": AUTHORS["fedsteer"]["probabilities"]}
     probe = {"every": 4, "draws": 4000, "family": [{"name": "fedavg"}]}
@@ -182,15 +183,15 @@ def test_the_probe_shows_the_bias_of_refitting_before_the_step(tmp_path):
     assert relative["before"] > 100
 
 
-@each_strategy
-def test_two_hosts_give_the_serial_bits(tmp_path, strategy, two_hosts):
+@pytest.mark.parametrize("strategy", mark_full_except(STRATEGIES, "fedpbc", "per_client"))
+def test_two_hosts_give_the_serial_results(tmp_path, strategy, two_hosts):
     serial = fedsim.run(DIGITS, out=tmp_path / "serial", strategy=strategy)
     hosts = fedsim.run(DIGITS, out=tmp_path / "hosts", strategy=strategy, engine=two_hosts | {"nodes": 3})
     assert read_params(hosts).tobytes() == read_params(serial).tobytes()
 
 
-@each_strategy
-def test_a_resumed_run_gives_the_same_bits(tmp_path, strategy):
+@pytest.mark.parametrize("strategy", mark_full_except(STRATEGIES, "fedawe", "fedsteer"))
+def test_resumed_run_gives_identical_results(tmp_path, strategy):
     whole = fedsim.run(DIGITS, out=tmp_path / "whole", strategy=strategy)
     fedsim.run(DIGITS, out=tmp_path / "parts", strategy=strategy, rounds=3)
     fedsim.resume(tmp_path / "parts", rounds=6)
@@ -225,7 +226,7 @@ def test_clipping_bounds_the_step_from_a_clients_own_model(tmp_path):
         ("probe.family", {"probe": {"every": 1, "family": [{"name": "fedstale", "beta": "auto"}]}}),
     ],
 )
-def test_settings_without_a_meaning_are_rejected(key, sections):
+def test_unsupported_settings_are_rejected(key, sections):
     with pytest.raises(ScenarioError, match=key):
         from_dict(DIGITS | {"strategy": {"name": "fedavg"}} | sections)
 

@@ -31,15 +31,15 @@ def noise(round: int, client: int) -> Any:
     return np.random.Generator(np.random.Philox(key=[round, client])).normal(size=D)
 
 
-def begun(rule: Rule, rates: Callable[[int], float] | None) -> tuple[RuleStrategy, ScriptedGrid]:
+def start_strategy(rule: Rule, rates: Callable[[int], float] | None) -> tuple[RuleStrategy, ScriptedGrid]:
     strategy = RuleStrategy(rule, population(N, P), lambda r: np.array(COHORTS[r - 1], np.int64), 2, rates=rates)
     strategy.begin(np.zeros(D, np.float32))
     return strategy, ScriptedGrid(noise, D, 2)
 
 
 @each_rule
-def test_every_update_is_its_combination_of_the_deltas_as_they_were_sent(rule: Rule) -> None:
-    strategy, grid = begun(rule, falling)
+def test_update_equals_its_coefficients_times_the_sent_deltas(rule: Rule) -> None:
+    strategy, grid = start_strategy(rule, falling)
     sent = np.zeros((N, D))
     for round, clients in enumerate(COHORTS, start=1):
         outcome = play_on(strategy, grid, round)
@@ -53,8 +53,8 @@ def test_every_update_is_its_combination_of_the_deltas_as_they_were_sent(rule: R
 
 
 @each_rule
-def test_the_running_mean_is_that_of_the_memories_at_the_rate_of_the_round(rule: Rule) -> None:
-    strategy, grid = begun(rule, falling)
+def test_running_mean_is_rescaled_to_the_current_learning_rate(rule: Rule) -> None:
+    strategy, grid = start_strategy(rule, falling)
     advance(strategy, grid, range(1, len(COHORTS) + 1))
     assert strategy.state is not None
     last = len(COHORTS)
@@ -67,31 +67,31 @@ def test_the_running_mean_is_that_of_the_memories_at_the_rate_of_the_round(rule:
 def test_a_constant_rate_changes_no_result(rule: Rule) -> None:
     ends = []
     for rates in (None, lambda round: 0.1):
-        strategy, grid = begun(rule, rates)
+        strategy, grid = start_strategy(rule, rates)
         ends.append([p.tobytes() for p in advance(strategy, grid, range(1, len(COHORTS) + 1))])
     assert ends[0] == ends[1]
 
 
 @each_rule
-def test_a_rate_of_zero_moves_the_model_by_no_memory(rule: Rule) -> None:
-    strategy, grid = begun(rule, lambda round: 0.5 if round == 1 else 0.0)
-    params = advance(strategy, grid, range(1, 3))  # nobody comes in round 2
+def test_stored_updates_have_no_effect_at_a_learning_rate_of_zero(rule: Rule) -> None:
+    strategy, grid = start_strategy(rule, lambda round: 0.5 if round == 1 else 0.0)
+    params = advance(strategy, grid, range(1, 3))  # Round 2 is empty.
     assert params[1].tolist() == params[0].tolist()
     assert np.isfinite(params).all()
 
 
-def test_fedstale_with_all_memory_is_fedvarp_exactly_under_one_law_of_memory() -> None:
+def test_fedstale_with_beta_one_equals_fedvarp_under_the_same_rescaling() -> None:
     ends = []
     for rule in (FedStale(beta=1.0), FedVARP(normalise="inverse_probability")):
-        strategy, grid = begun(rule, falling)
+        strategy, grid = start_strategy(rule, falling)
         ends.append([p.tobytes() for p in advance(strategy, grid, range(1, len(COHORTS) + 1))])
     assert ends[0] == ends[1]
 
 
-def test_trusting_memories_more_than_fully_goes_on_along_the_same_line() -> None:
+def test_update_is_linear_in_beta_above_one() -> None:
     ends = {}
     for beta in (0.0, 1.0, 2.0):
-        strategy, grid = begun(FedStale(beta=beta), None)
+        strategy, grid = start_strategy(FedStale(beta=beta), None)
         advance(strategy, grid, range(1, 4))
         update = play_on(strategy, grid, 4).update
         assert update is not None

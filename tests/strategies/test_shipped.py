@@ -13,8 +13,10 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.strategies.flower import shipped
 
+from .cases import mark_full_except
+
 N = 8
-WORLD: dict[str, Any] = {
+SCENARIO: dict[str, Any] = {
     "name": "shipped",
     "seed": 5,
     "rounds": 3,
@@ -44,7 +46,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "MultiKrum": {"num_malicious_nodes": 1, "num_nodes_to_select": 3},
     "QFedAvg": {"client_learning_rate": 0.1},
 }
-REFUSED = {"FedXgbBagging", "FedXgbCyclic"}
+UNSUPPORTED = {"FedXgbBagging", "FedXgbCyclic"}
 WRAPPERS = [name for name in OPTIONS if name.startswith("DifferentialPrivacy")]
 ALL = [
     "FedAdagrad",
@@ -61,7 +63,7 @@ ALL = [
 
 
 def params(out: Path, strategy: dict[str, Any], **changes: Any) -> np.ndarray[Any, Any]:
-    fedsim.run(WORLD | {"strategy": strategy} | changes, out=out)
+    fedsim.run(SCENARIO | {"strategy": strategy} | changes, out=out)
     with np.load(out / "params.npz") as found:
         return np.concatenate([found[name].ravel() for name in sorted(found)])
 
@@ -72,7 +74,7 @@ def stock(name: str, inner: dict[str, Any] | None = None, **options: Any) -> dic
 
 
 def test_the_table_names_every_strategy_that_ships_with_flower() -> None:
-    assert sorted({*OPTIONS, *REFUSED}) == shipped.list_strategy_names()
+    assert sorted({*OPTIONS, *UNSUPPORTED}) == shipped.list_strategy_names()
     assert len(shipped.list_strategy_names()) == 18
 
 
@@ -82,7 +84,7 @@ def fedavg(tmp_path_factory: pytest.TempPathFactory) -> np.ndarray[Any, Any]:
     return params(tmp_path_factory.mktemp("fedavg") / "run", stock("FedAvg"))
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", mark_full_except(ALL, "FedAdam", "FedMedian", "Krum", "QFedAvg"))
 def test_a_strategy_with_its_own_arithmetic_differs_from_fedavg(
     name: str, fedavg: np.ndarray[Any, Any], tmp_path: Path
 ) -> None:
@@ -96,7 +98,7 @@ def test_fedprox_is_our_fedavg_with_a_proximal_term_at_the_clients(
 ) -> None:
     strong = params(tmp_path / "strong", stock("FedProx", proximal_mu=2.0))
     none = params(tmp_path / "none", stock("FedProx", proximal_mu=0.0))
-    client = {**WORLD["client"], "proximal_mu": 2.0}
+    client = {**SCENARIO["client"], "proximal_mu": 2.0}
     own = params(tmp_path / "own", {"name": "fedavg", "weights": "examples"}, client=client)
     np.testing.assert_allclose(strong, own, rtol=0, atol=1e-6)
     np.testing.assert_array_equal(none, fedavg)
@@ -110,8 +112,8 @@ def test_the_proximal_term_is_the_same_on_hosts(two_hosts: dict[str, Any], tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", WRAPPERS)
-def test_a_wrapper_without_noise_and_clipping_is_the_strategy_inside(
+@pytest.mark.parametrize("name", mark_full_except(WRAPPERS, WRAPPERS[0]))
+def test_wrapper_without_noise_and_clipping_equals_its_inner_strategy(
     name: str, fedavg: np.ndarray[Any, Any], tmp_path: Path
 ) -> None:
     np.testing.assert_allclose(params(tmp_path / "avg", stock(name)), fedavg, rtol=0, atol=1e-6)
@@ -119,19 +121,18 @@ def test_a_wrapper_without_noise_and_clipping_is_the_strategy_inside(
     np.testing.assert_allclose(inside, params(tmp_path / "own", stock("FedMedian")), rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("name", WRAPPERS)
+@pytest.mark.parametrize("name", mark_full_except(WRAPPERS, WRAPPERS[1], WRAPPERS[2]))
 def test_a_wrapper_clips_what_clients_send(name: str, tmp_path: Path) -> None:
     norm = "initial_clipping_norm" if "Adaptive" in name else "clipping_norm"
-    start = params(tmp_path / "start", stock("FedAvg"), rounds=1, client={**WORLD["client"], "lr": 0.0})
+    start = params(tmp_path / "start", stock("FedAvg"), rounds=1, client={**SCENARIO["client"], "lr": 0.0})
     moved = params(tmp_path / "run", stock(name, **{norm: 0.01}), rounds=1)
     assert 0.0 < np.linalg.norm(moved - start) <= 0.01 + 1e-6
 
 
-@pytest.mark.parametrize("side", ["Client", "Server"])
 @pytest.mark.parametrize("kind", ["Fixed", "Adaptive"])
-def test_clipping_is_the_same_at_clients_and_server(kind: str, side: str, tmp_path: Path) -> None:
+def test_clipping_is_the_same_at_clients_and_server(kind: str, tmp_path: Path) -> None:
     norm = "initial_clipping_norm" if kind == "Adaptive" else "clipping_norm"
-    name, other = (f"DifferentialPrivacy{place}Side{kind}Clipping" for place in (side, "Server"))
+    name, other = (f"DifferentialPrivacy{place}Side{kind}Clipping" for place in ("Client", "Server"))
     here, there = (
         params(tmp_path / "a", stock(name, **{norm: 0.05})),
         params(tmp_path / "b", stock(other, **{norm: 0.05})),
@@ -139,7 +140,7 @@ def test_clipping_is_the_same_at_clients_and_server(kind: str, side: str, tmp_pa
     np.testing.assert_allclose(here, there, rtol=0, atol=1e-6)
 
 
-def test_noise_for_privacy_repeats_and_moves_the_result(fedavg: np.ndarray[Any, Any], tmp_path: Path) -> None:
+def test_privacy_noise_is_reproducible_and_changes_the_result(fedavg: np.ndarray[Any, Any], tmp_path: Path) -> None:
     noisy = stock("DifferentialPrivacyServerSideFixedClipping", noise_multiplier=0.5, clipping_norm=1.0)
     first, again = (params(tmp_path / run, noisy) for run in "ab")
     np.testing.assert_array_equal(first, again)
@@ -153,16 +154,16 @@ def test_a_wrapper_carries_fedprox_to_the_clients(tmp_path: Path) -> None:
     np.testing.assert_allclose(wrapped, alone, rtol=0, atol=1e-6)
 
 
-def refused(strategy: dict[str, Any], **changes: Any) -> list[str]:
+def list_errors(strategy: dict[str, Any], **changes: Any) -> list[str]:
     with pytest.raises(ScenarioError) as error:
-        fedsim.scenario.from_dict(WORLD | {"strategy": strategy} | changes)
+        fedsim.scenario.from_dict(SCENARIO | {"strategy": strategy} | changes)
     return [f"{problem.key}: {problem.message}" for problem in error.value.problems]
 
 
-@pytest.mark.parametrize("name", sorted(REFUSED))
-def test_strategies_for_trees_are_rejected_by_name_before_anything_starts(name: str) -> None:
-    (said,) = refused({"name": "stock", "flower": name})
-    assert said.startswith(f"strategy.flower: {name} ")
+@pytest.mark.parametrize("name", sorted(UNSUPPORTED))
+def test_xgboost_strategies_are_rejected(name: str) -> None:
+    (message,) = list_errors({"name": "stock", "flower": name})
+    assert message.startswith(f"strategy.flower: {name} ")
 
 
 DP = "DifferentialPrivacyServerSideFixedClipping"
@@ -184,12 +185,12 @@ DP = "DifferentialPrivacyServerSideFixedClipping"
     ],
 )
 def test_invalid_options_are_rejected_at_validation(strategy: dict[str, Any], key: str, named: str) -> None:
-    (message,) = refused({"name": "stock", **strategy})
+    (message,) = list_errors({"name": "stock", **strategy})
     assert message.startswith(f"strategy.{key}: ")
     assert named in message
 
 
 def test_two_different_proximal_terms_are_rejected() -> None:
-    (told,) = refused(stock("FedProx"), client={**WORLD["client"], "proximal_mu": 0.5})
-    assert told.startswith("client.proximal_mu: ")
-    assert "strategy.options.proximal_mu" in told
+    (message,) = list_errors(stock("FedProx"), client={**SCENARIO["client"], "proximal_mu": 0.5})
+    assert message.startswith("client.proximal_mu: ")
+    assert "strategy.options.proximal_mu" in message

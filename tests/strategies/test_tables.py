@@ -45,7 +45,7 @@ def test_prescribed_deltas_give_the_parameters_computed_by_hand(
     np.testing.assert_allclose([p[0] for p in params], [float(x) for x in after], rtol=3e-7)
 
 
-def test_memories_end_as_the_last_delta_sent_by_each_client() -> None:
+def test_each_client_stores_its_last_update() -> None:
     _, _, grid = play(FedStale(), population(3, P), COHORTS, DELTAS)
     held = {
         client: float(row[0]) for node in grid.nodes if node.memory is not None for client, row in node.memory.items()
@@ -54,7 +54,7 @@ def test_memories_end_as_the_last_delta_sent_by_each_client() -> None:
 
 
 @pytest.mark.parametrize("rule", [FedStale(), FedVARP(normalise="inverse_probability"), MIFA(), FedVARP()])
-def test_the_running_mean_equals_the_memories_summed_anew(rule: Rule) -> None:
+def test_running_mean_equals_the_recomputed_mean(rule: Rule) -> None:
     people = population(3, P)
     _, strategy, grid = play(rule, people, COHORTS, DELTAS)
     assert strategy.state is not None

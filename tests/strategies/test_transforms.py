@@ -1,4 +1,4 @@
-"""Server optimisers against hand-checked traces, Flower's own strategies and torch's optimisers."""
+"""Server optimizers, compared with hand calculations, Flower's strategies and PyTorch's optimizers."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def noise(round: int, client: int) -> Any:
     return np.random.Generator(np.random.Philox(key=[round, client])).normal(size=D)
 
 
-def moved(rule: Any, cohorts: Any = COHORTS) -> list[np.ndarray[Any, Any]]:
+def run_rule(rule: Any, cohorts: Any = COHORTS) -> list[np.ndarray[Any, Any]]:
     return play(rule, population(3), cohorts, noise, size=D)[0]
 
 
 def updates(transform: Transform, given: Any, params: Any = None, layout: Layout | None = None) -> Any:
-    """Return what becomes of updates, with x moved by each at rate 1."""
+    """Return the transformed updates, applying each to the model at a learning rate of 1."""
     x = np.zeros(given.shape[1], np.float32) if params is None else params
     state, found = transform.init(x), []
     for round, update in enumerate(given, start=1):
@@ -59,19 +59,17 @@ def updates(transform: Transform, given: Any, params: Any = None, layout: Layout
     ],
     ids=["fedavg", "amplify"],
 )
-def test_two_clients_move_a_number_as_computed_elsewhere(
-    optimizer: str, after: tuple[float, ...], tmp_path: Path
-) -> None:
+def test_trajectory_matches_reference_values(optimizer: str, after: tuple[float, ...], tmp_path: Path) -> None:
     text = f"{TWO}\nstrategy: {{name: fedavg, normalise: participants{optimizer}}}"
     assert points(text, 5, tmp_path) == pytest.approx(after, rel=1e-7)
 
 
-def test_fedhyper_moves_a_number_as_computed_elsewhere(tmp_path: Path) -> None:
+def test_fedhyper_trajectory_matches_reference_values(tmp_path: Path) -> None:
     text = f"{ONE}\nstrategy: {{name: fedavg, server_optimizer: {{kind: fedhyper, bound: 3}}}}"
     assert points(text, 4, tmp_path) == pytest.approx((0.9, 0.80919, 0.72695342, 0.65264677), rel=1e-7)
 
 
-def test_fedhyper_has_the_rates_computed_elsewhere() -> None:
+def test_fedhyper_rates_match_reference_values() -> None:
     w, transform = 1.0, FedHyper(bound=3.0)
     state, rates = transform.init(np.zeros(1, np.float32)), []
     for round in range(1, 5):
@@ -83,7 +81,7 @@ def test_fedhyper_has_the_rates_computed_elsewhere() -> None:
 
 @pytest.mark.parametrize("transform", [FedHyper(bound=1.0), Amplify(period=2, factor=1.0)], ids=["fedhyper", "amplify"])
 def test_a_transform_of_strength_one_is_fedavg_exactly(transform: Transform) -> None:
-    plain, other = moved(FedAvg()), moved(FedAvg(server_optimizer=transform))
+    plain, other = run_rule(FedAvg()), run_rule(FedAvg(server_optimizer=transform))
     assert [p.tobytes() for p in plain] == [p.tobytes() for p in other]
 
 
@@ -93,16 +91,16 @@ def test_fedhyper_stays_within_its_bound() -> None:
     assert abs(updates(FedHyper(bound=2.0), turning)[-1]).tolist() == [0.5] * D
 
 
-def test_a_period_that_ends_with_nobody_there_is_amplified_all_the_same() -> None:
+def test_period_that_ends_in_an_empty_round_is_amplified() -> None:
     rule = FedAvg(server_optimizer=Amplify(period=3, factor=2.0))
-    plain, amplified = moved(FedAvg(), COHORTS[:3]), moved(rule, COHORTS[:3])
+    plain, amplified = run_rule(FedAvg(), COHORTS[:3]), run_rule(rule, COHORTS[:3])
     np.testing.assert_allclose(amplified[2], 2 * plain[1], rtol=1e-6)
     assert amplified[1].tobytes() == plain[1].tobytes()
 
 
-def test_the_amplified_step_has_the_length_of_the_factor_at_any_rate() -> None:
+def test_amplification_factor_holds_at_any_server_lr() -> None:
     rule = FedAvg(server_lr=0.25, server_optimizer=Amplify(period=4, factor=3.0))
-    plain, amplified = moved(FedAvg(server_lr=0.25), COHORTS[:4]), moved(rule, COHORTS[:4])
+    plain, amplified = run_rule(FedAvg(server_lr=0.25), COHORTS[:4]), run_rule(rule, COHORTS[:4])
     np.testing.assert_allclose(amplified[3], 3 * plain[3], rtol=1e-6)
 
 
@@ -113,7 +111,7 @@ FLOWER = {
 
 
 @pytest.mark.parametrize("flower", FLOWER)
-def test_flowers_own_strategy_and_ours_move_alike(flower: str, tmp_path: Path) -> None:
+def test_server_optimizer_matches_the_flower_strategy(flower: str, tmp_path: Path) -> None:
     theirs, ours = FLOWER[flower]
     strategies: list[dict[str, Any]] = [
         {"name": "fedavg", "server_lr": 0.3, "server_optimizer": {"tau": 0.01, **ours}},
@@ -137,7 +135,7 @@ def test_flowers_own_strategy_and_ours_move_alike(flower: str, tmp_path: Path) -
     assert abs(ends[0] - start).min() > 0.1
 
 
-def test_flowers_adam_and_ours_move_alike_at_its_corrected_rate() -> None:
+def test_adam_matches_flower_at_its_bias_corrected_rate() -> None:
     from flwr.serverapp.strategy import FedAdam
 
     # Flower multiplies eta by sqrt(1 - beta_2^(r+1)) / (1 - beta_1^(r+1)) in round r, which the paper does not
@@ -159,7 +157,7 @@ def test_flowers_adam_and_ours_move_alike_at_its_corrected_rate() -> None:
 
 
 def _flower(strategy: Any, x: Any, round: int) -> Any:
-    """Return where a strategy of Flower's moves x, given what clients send in a round."""
+    """Return the model after a Flower strategy aggregates one round of client updates."""
     from flwr.app import Array, ArrayRecord, Message, MessageType, MetricRecord, RecordDict
 
     asked = Message(RecordDict({}), dst_node_id=1, message_type=MessageType.TRAIN)
@@ -173,7 +171,7 @@ def _flower(strategy: Any, x: Any, round: int) -> Any:
     return arrays["w"].numpy()
 
 
-def test_lamb_is_torchs_adam_with_each_tensor_as_long_as_its_parameters() -> None:
+def test_lamb_matches_torch_adam_rescaled_per_tensor() -> None:
     layout = Layout(("a", "b", "zeros"), ((2, 2), (3,), (2,)))
     start = np.array([1, -2, 3, 0.5, 4, -1, 2, 0, 0], np.float32)
     given = np.array([np.random.Generator(np.random.Philox(key=r)).normal(size=9) for r in range(4)])
@@ -210,7 +208,7 @@ def test_weight_decay_is_that_of_torchs_sgd_with_the_update_as_negative_gradient
         w.grad = torch.tensor(-np.mean([np.float32(noise(round, c)) for c in clients], axis=0))
         sgd.step()
         np.testing.assert_allclose(found[round - 1], w.detach().numpy(), rtol=1e-6)
-    assert found[1].tobytes() == found[0].tobytes()  # nobody came: nothing moves, nothing decays
+    assert found[1].tobytes() == found[0].tobytes()  # An empty round has no update and no decay.
 
 
 def test_a_schedule_gives_each_round_its_rate() -> None:
@@ -219,17 +217,17 @@ def test_a_schedule_gives_each_round_its_rate() -> None:
         "step": (Step(every=2, factor=0.5), [0.5, 0.5, 0.25, 0.25, 0.125, 0.125, 0.0625]),
         "linear": (Linear(rounds=4), [0.5, 0.375, 0.25, 0.125, 0.0, 0.0, 0.0]),
     }
-    steps = np.diff(np.array([np.zeros(D, np.float32), *moved(FedAvg())]), axis=0)
+    steps = np.diff(np.array([np.zeros(D, np.float32), *run_rule(FedAvg())]), axis=0)
     for schedule, rates in schedules.values():
-        found = moved(FedAvg(server_lr=0.5, server_schedule=schedule))
+        found = run_rule(FedAvg(server_lr=0.5, server_schedule=schedule))
         expected = np.cumsum(np.array(rates)[:, None] * steps, axis=0)
         np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6)
 
 
 def test_a_transform_sees_the_rate_of_its_round() -> None:
     halved = Step(every=3, factor=0.5)
-    plain = moved(FedAvg(server_schedule=halved), COHORTS[:4])
-    amplified = moved(FedAvg(server_schedule=halved, server_optimizer=Amplify(period=4, factor=3.0)), COHORTS[:4])
+    plain = run_rule(FedAvg(server_schedule=halved), COHORTS[:4])
+    amplified = run_rule(FedAvg(server_schedule=halved, server_optimizer=Amplify(period=4, factor=3.0)), COHORTS[:4])
     np.testing.assert_allclose(amplified[3], 3 * plain[3], rtol=1e-6)
 
 
@@ -249,14 +247,14 @@ def test_a_schedule_that_the_server_cannot_follow_is_rejected(schedule: str, key
             from_dict(yaml.safe_load(f"{TWO}rounds: 50\n{where}"))
 
 
-def test_a_round_without_a_move_leaves_adaptive_states_alone() -> None:
+def test_empty_round_leaves_the_model_unchanged() -> None:
     for kind in ("adam", "adagrad", "yogi", "adabelief", "lamb", "momentum", "fedhyper"):
         rule = FedAvg(server_optimizer=catalogue()[kind]())
-        with_empty = moved(rule, [[0, 1], [], [0, 1]])
+        with_empty = run_rule(rule, [[0, 1], [], [0, 1]])
         assert with_empty[1].tobytes() == with_empty[0].tobytes(), kind
 
 
-def test_every_transform_goes_under_every_rule_by_its_word() -> None:
+def test_every_server_optimizer_is_selected_by_its_name() -> None:
     for kind in catalogue():
         more = ", period: 2, factor: 2" if kind == "amplify" else ""
         scenario = from_dict(
@@ -273,22 +271,22 @@ def test_every_transform_goes_under_every_rule_by_its_word() -> None:
         assert isinstance(scenario.strategy.server_optimizer, catalogue()[kind])
 
 
-def test_what_a_transform_cannot_take_is_said_with_its_place(tmp_path: Path) -> None:
+def test_invalid_server_optimizer_is_reported_with_its_key(tmp_path: Path) -> None:
     file = tmp_path / "s.yaml"
-    said = {
+    expected_words = {
         "{kind: amplify, period: 0}": ("s.yaml:8:", "period", "factor"),
         "{kind: fedhyper, bound: 0.5}": ("strategy.server_optimizer.bound",),
         "{kind: yogi, beta3: 1}": ("beta3", "beta2"),
         "{kind: adamm}": ("adam", "lamb"),
     }
-    for optimizer, words in said.items():
+    for optimizer, words in expected_words.items():
         file.write_text(f"{TWO}rounds: 1\nstrategy: {{name: fedavg, server_optimizer: {optimizer}}}\n")
-        with pytest.raises(ScenarioError) as refused:
+        with pytest.raises(ScenarioError) as caught:
             fedsim.run(file, out=tmp_path / "run")
-        assert all(word in str(refused.value) for word in words), str(refused.value)
+        assert all(word in str(caught.value) for word in words), str(caught.value)
 
 
-def test_what_came_later_leaves_older_hashes_alone() -> None:
+def test_new_keys_at_their_defaults_do_not_change_the_hash() -> None:
     base: dict[str, Any] = {
         "name": "x",
         "rounds": 1,

@@ -37,7 +37,7 @@ def fedavg(server_lr: float, **optimizer: Any) -> dict[str, Any]:
         ({"name": "fedavgm", "server_optimizer": {"momentum": 0.5}}, fedavg(1.0, kind="momentum", momentum=0.5)),
     ],
 )
-def test_a_name_equals_its_long_form_bitwise(strategy: Any, long_form: dict[str, Any], tmp_path: Path) -> None:
+def test_shorthand_equals_its_long_form_bitwise(strategy: Any, long_form: dict[str, Any], tmp_path: Path) -> None:
     short, long, plain = (
         fedsim.run(BASE | changes, out=tmp_path / str(number)).summary["params_sha256"]
         for number, changes in enumerate(({"strategy": strategy}, long_form, {}))
@@ -46,7 +46,7 @@ def test_a_name_equals_its_long_form_bitwise(strategy: Any, long_form: dict[str,
 
 
 @pytest.mark.parametrize(("name", "flower"), [("krum", "Krum"), ("median", "FedMedian"), ("FedMedian", "FedMedian")])
-def test_methods_of_flower_point_to_stock(name: str, flower: str) -> None:
+def test_flower_only_methods_suggest_the_stock_strategy(name: str, flower: str) -> None:
     with pytest.raises(ScenarioError, match=rf"strategy\.name: .*name: stock, flower: {flower}") as caught:
         from_dict(BASE | {"strategy": name})
     assert "did you mean" not in str(caught.value)

@@ -24,12 +24,14 @@ client: {local_steps: 1, lr: 0.1}
 
 
 def points(text: str, rounds: int, folder: Path) -> list[float]:
-    """Return the scalar model after each round."""
-    found = []
-    for last in range(1, rounds + 1):
-        file, out = folder / f"{last}.yaml", folder / str(last)
-        file.write_text(f"{text}\nrounds: {last}\n")
-        run = fedsim.run(file, out=out)
-        with np.load(run.folder / "params.npz") as params:
-            found.append(float(params["point"].item()))
-    return found
+    """Run a scenario once, and return its scalar model after each round, read from the checkpoints."""
+    file = folder / "s.yaml"
+    file.write_text(f"{text}\nrounds: {rounds}\ncheckpoint: {{every: 1, keep: {rounds}}}\n")
+    run = fedsim.run(file, out=folder / "run")
+    trajectory = []
+    for checkpoint in sorted((run.folder / "checkpoints").glob("round-*/state.npz")):
+        with np.load(checkpoint) as state:
+            trajectory.append(float(state["progress.server.params"].item()))
+    with np.load(run.folder / "params.npz") as params:
+        assert (len(trajectory), trajectory[-1]) == (rounds, params["point"].item())
+    return trajectory
