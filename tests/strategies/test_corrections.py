@@ -186,7 +186,7 @@ FAULTS: dict[str, tuple[Correction, set[str]]] = {
 }
 
 
-@pytest.mark.parametrize("fault", mark_full_except(FAULTS, "adds c_i"))
+@pytest.mark.parametrize("fault", mark_full_except(list(FAULTS), "adds c_i"))
 def test_wrong_scaffold_fails_the_expected_checks(fault: str) -> None:
     correction, broken = FAULTS[fault]
     verdicts = [law(FedAvg(correction=correction)) for law in CORRECTION_LAWS]
