@@ -305,7 +305,7 @@ RULE_FAULTS = list(FAULTS)[: list(FAULTS).index("Unseeded")]
 @pytest.mark.parametrize(
     "fault",
     mark_full_except(
-        FAULTS,
+        list(FAULTS),
         "Nan",
         "Unseeded",
         "Sequence",

@@ -252,7 +252,7 @@ def test_finished_run_is_reused_only_for_the_same_unchanged_objects(
         assert not is_reused(module)
         assert train(module) != before
     assert is_reused(module)
-    monkeypatch.setattr("fedsim.scenario.plugins._had", {})  # as in another process
+    monkeypatch.setattr("fedsim.scenario.plugins._objects_by_run", {})  # as in another process
     assert not is_reused(module)
 
 
