@@ -40,9 +40,7 @@ def test_a_flower_strategy_is_checked_by_its_name() -> None:
 
 
 def test_custom_flower_strategy_is_pointed_to_flower_app(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text(
-        "from flwr.serverapp.strategy import FedAvg\n\n\nclass Mine(FedAvg):\n    pass\n"
-    )
+    (tmp_path / "own.py").write_text("from flwr.serverapp.strategy import FedAvg\n\n\nclass Mine(FedAvg):\n    pass\n")
     with pytest.raises(ScenarioError, match=r"own\.py:4: the class Mine .*`fedsim flower-app"):
         read(FOLDER / "scenario.yaml", {"strategy": f"{tmp_path}/own.py:Mine"})
 
